@@ -18,17 +18,24 @@ pub const KEY_BYTES_LIMIT: usize = 64 << 10;
 pub const PARTS_MAX: usize = 1024;
 
 /// Refuses a key that is empty, internal, or longer than `key_bytes_max` bytes.
+#[inline]
 pub fn refuse_key(key: &Key, key_bytes_max: usize) -> Option<ResponseBody> {
+    let key = key.as_str();
+    let is_allowed =
+        !key.is_empty() && !is_internal(key) && (key.len() <= key_bytes_max || fits_s3(key, key_bytes_max));
+    (!is_allowed).then(|| key_refusal(key, key_bytes_max))
+}
+
+#[cold]
+fn key_refusal(key: &str, key_bytes_max: usize) -> ResponseBody {
     if key.is_empty() {
-        return Some(ResponseBody::error(ErrorCode::BadRequest, "`key` must not be empty"));
+        return ResponseBody::error(ErrorCode::BadRequest, "`key` must not be empty");
     }
-    if is_internal(key.as_str()) {
-        return Some(ResponseBody::error(ErrorCode::BadRequest, "the key is internal to Star"));
+    if is_internal(key) {
+        return ResponseBody::error(ErrorCode::BadRequest, "the key is internal to Star");
     }
-    (key.len() > key_bytes_max && !fits_s3(key.as_str(), key_bytes_max)).then(|| {
-        let text = format!("the key has {} bytes; the limit is {key_bytes_max} ([limits] key_bytes_max)", key.len());
-        ResponseBody::error(ErrorCode::TooLarge, text)
-    })
+    let text = format!("the key has {} bytes; the limit is {key_bytes_max} ([limits] key_bytes_max)", key.len());
+    ResponseBody::error(ErrorCode::TooLarge, text)
 }
 
 /// Returns whether a key is allowed for the sake of S3, whose limit of 1,024 bytes counts neither the bucket nor the gateway's additions.
@@ -51,16 +58,19 @@ pub fn refuse_range(field: &str, text: &str) -> Option<ResponseBody> {
 }
 
 /// Refuses a value longer than `value_bytes_max` bytes.
+#[inline]
 pub fn refuse_value(value_bytes: usize, value_bytes_max: usize) -> Option<ResponseBody> {
     (value_bytes > value_bytes_max).then(|| ResponseBody::Error(value_too_large(value_bytes, value_bytes_max)))
 }
 
+#[cold]
 pub(crate) fn value_too_large(bytes: usize, bytes_max: usize) -> Failure {
     let text = format!("the value has {bytes} bytes; the limit is {bytes_max} ([limits] value_bytes_max)");
     Failure::new(ErrorCode::TooLarge, text)
 }
 
 /// Refuses a restore that asks for versions so high that later ones could overflow.
+#[inline]
 pub fn refuse_condition(condition: Condition) -> Option<ResponseBody> {
     let Condition::Restore { generation, .. } = condition else { return None };
     (generation > Version::GENERATION_MAX).then(|| {
@@ -71,6 +81,7 @@ pub fn refuse_condition(condition: Condition) -> Option<ResponseBody> {
 }
 
 /// Refuses a request id that is empty, too long, or has a NUL character in it, which the ids of parts use.
+#[inline]
 pub fn refuse_request_id(request_id: &RequestId) -> Option<ResponseBody> {
     match request_id {
         RequestId::Text(text) if text.is_empty() || text.contains('\0') => {
@@ -86,6 +97,7 @@ pub fn refuse_request_id(request_id: &RequestId) -> Option<ResponseBody> {
 }
 
 /// Refuses numbers that a typed client does not give, so that what is remembered of it stays bounded.
+#[inline]
 pub fn refuse_request_number(request_id: &RequestId) -> Option<ResponseBody> {
     let RequestId::Counted { client, number, behind } = request_id else { return None };
     if *behind >= RequestId::WINDOW {
@@ -125,6 +137,7 @@ pub(crate) fn refuse_declared_parts(header: &[u8]) -> Option<ResponseBody> {
 
 /// Refuses a request whose writes take `wanted_bytes` more, at the server `name` that holds `held_bytes` of unfinished ones and
 /// may hold `bytes_max`. One request is always taken, however large: else an object over the limit could never be stored.
+#[inline]
 pub fn refuse_overload(name: &str, held_bytes: u64, wanted_bytes: u64, bytes_max: u64) -> Option<ResponseBody> {
     (held_bytes > 0 && held_bytes + wanted_bytes > bytes_max).then(|| {
         let text = format!(
@@ -136,6 +149,7 @@ pub fn refuse_overload(name: &str, held_bytes: u64, wanted_bytes: u64, bytes_max
 }
 
 /// What server `name` answers while it holds no lease.
+#[cold]
 pub fn no_lease(name: &str) -> ResponseBody {
     let text = format!("server {name} holds no lease, so its data may be stale; try another server");
     ResponseBody::error(ErrorCode::NoLease, text)

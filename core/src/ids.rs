@@ -20,6 +20,7 @@ macro_rules! number {
 
         impl $name {
             /// The one after this.
+            #[inline]
             #[must_use]
             pub fn next(self) -> Self {
                 Self(self.0 + 1)

@@ -22,6 +22,21 @@ impl<'a> KeyRef<'a> {
         Self { hash: xxh3_64(text.as_bytes()), text }
     }
 
+    /// Returns the key of these bytes, unless they are invalid UTF-8.
+    #[inline]
+    pub fn from_utf8(bytes: &'a [u8]) -> Option<Self> {
+        // The standard library validates short texts byte by byte, which takes longer than to look the key up.
+        let is_ascii = bytes.last_chunk().is_some_and(|last| {
+            let words = bytes.as_chunks().0.iter();
+            words.fold(u64::from_ne_bytes(*last), |all, word| all | u64::from_ne_bytes(*word)) & 0x8080_8080_8080_8080
+                == 0
+        });
+        #[allow(unsafe_code, reason = "no safe call converts bytes that are known to be ASCII")]
+        // SAFETY: the words cover all bytes, and none has its highest bit set. ASCII is valid UTF-8.
+        let text = if is_ascii { unsafe { str::from_utf8_unchecked(bytes) } } else { str::from_utf8(bytes).ok()? };
+        Some(Self::new(text))
+    }
+
     /// See [`Key::hash`].
     #[inline]
     pub fn hash(self) -> u64 {
@@ -69,26 +84,31 @@ impl Key {
     }
 
     /// XXH3 (64 bits, seed 0) of the key's bytes: the same in memory, on the wire and in files.
+    #[inline]
     pub fn hash(&self) -> u64 {
         self.hash
     }
 
     /// The key's text.
+    #[inline]
     pub fn as_str(&self) -> &str {
         &self.text
     }
 
     /// The key's length in bytes.
+    #[inline]
     pub fn len(&self) -> usize {
         self.text.len()
     }
 
     /// True for the empty key, which no server takes.
+    #[inline]
     pub fn is_empty(&self) -> bool {
         self.text.is_empty()
     }
 
     /// The star that this key belongs to, of `stars` stars.
+    #[inline]
     pub fn star(&self, stars: u16) -> StarId {
         StarId((self.hash % u64::from(stars)) as u16)
     }
@@ -146,5 +166,22 @@ impl Serialize for Key {
 impl<'de> Deserialize<'de> for Key {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         CompactString::deserialize(deserializer).map(Self::new)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bytes_are_a_key_exactly_if_they_are_utf8() {
+        for length in 0..40 {
+            for (at, other) in
+                (0..=length).flat_map(|at| [&b""[..], b"\xff", b"\xc3", "ü".as_bytes()].map(|one| (at, one)))
+            {
+                let bytes = [&b"k".repeat(at), other, &b"k".repeat(length - at)].concat();
+                assert_eq!(KeyRef::from_utf8(&bytes).map(KeyRef::to_key), str::from_utf8(&bytes).ok().map(Key::new));
+            }
+        }
     }
 }

@@ -34,8 +34,8 @@ pub mod prelude {
 
 /// The dictionary of a server. Only the server's own thread changes it.
 ///
-/// Order of calls for a write: `place`, `fill` until all bytes are there, `mark_dirty`, then `publish` (or `remove` for a
-/// delete) when it is committed; or `discard` if it never will be.
+/// Order of calls for a write: `place`, `fill` until all bytes are there, `mark_dirty`, then `commit` (or `remove` for a
+/// delete); or `discard` if it is never committed. Only `mark_dirty` searches the index.
 pub trait Objects {
     /// Room for an object of `value_bytes` bytes under `key`, invisible to readers. The bytes are undefined until filled.
     fn place(&mut self, key: &Key, encoding: impl Into<StoredEncoding>, value_bytes: usize) -> Result<Place, NoSpace>;
@@ -62,7 +62,13 @@ pub trait Objects {
     /// Takes the mark back without a change of the object (the write had no effect, or was dropped at a takeover).
     fn mark_clean(&mut self, key: &Key);
 
-    /// Makes a placed value its key's object.
+    /// Makes a placed value its key's object. The replaced one may keep its space until [`Objects::free_replaced`].
+    fn commit(&mut self, commit: Commit<'_>);
+
+    /// Ends a run of commits, and frees the objects that they have replaced. No value may be placed during the run.
+    fn free_replaced(&mut self);
+
+    /// Commits one value, and frees the object that it replaces.
     fn publish(&mut self, commit: Commit<'_>);
 
     /// Removes the key's object. `dirty`: whether a later write to the key is under way.
@@ -83,17 +89,8 @@ pub trait Objects {
     /// Returns the index of a star's expiry times and runs.
     fn catalog(&self, star: StarId) -> &Catalog;
 
-    /// This key is among the next that [`Objects::expect`] gets.
-    fn expect_soon(&self, key: &Key);
-
     /// These keys are about to be looked at: whatever makes that faster may be done. Changes nothing.
     fn expect<'k>(&self, keys: impl Iterator<Item = &'k Key> + Clone);
-
-    /// The same for a placed value that is about to be read.
-    fn expect_placed(&self, place: Place);
-
-    /// The same for placed values that are about to be published, with the hints of their keys.
-    fn expect_changes(&self, changes: impl Iterator<Item = (Hint, Option<Place>)> + Clone);
 
     /// Calls `visit` for the keys of `star` that begin with `prefix` and sort after `after`, in order, until it
     /// returns false. Only keys that have an object are visited.

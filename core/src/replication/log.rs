@@ -25,6 +25,7 @@ impl<T> Log<T> {
     }
 
     /// Returns the seq of the last entry, or the base if the log is empty.
+    #[inline]
     pub fn last(&self) -> Seq {
         Seq(self.base.0 + self.entries.len() as u64)
     }
@@ -34,11 +35,13 @@ impl<T> Log<T> {
         self.base
     }
 
+    #[inline]
     fn index(&self, seq: Seq) -> Option<usize> {
-        usize::try_from(seq.0.checked_sub(self.base.0 + 1)?).ok()
+        usize::try_from(seq.0.wrapping_sub(self.base.0 + 1)).ok()
     }
 
     /// Returns the entry at `seq`.
+    #[inline]
     pub fn get(&self, seq: Seq) -> Option<&T> {
         self.entries.get(self.index(seq)?)
     }
@@ -50,11 +53,13 @@ impl<T> Log<T> {
     }
 
     /// Appends an entry.
+    #[inline]
     pub fn push(&mut self, entry: T) {
         self.entries.push_back(entry);
     }
 
     /// Removes the first entry and advances the base.
+    #[inline]
     pub fn pop(&mut self) -> Option<T> {
         let first = self.entries.pop_front()?;
         self.base = self.base.next();
@@ -85,8 +90,7 @@ impl<T> Log<T> {
     /// Iterates over the entries after `seq`, with their seqs.
     pub fn iter_after(&self, seq: Seq) -> impl Iterator<Item = (Seq, &T)> {
         let skip = usize::try_from(seq.0.saturating_sub(self.base.0)).unwrap_or(usize::MAX);
-        let first = self.base.0 + 1;
-        self.entries.iter().enumerate().skip(skip).map(move |(index, entry)| (Seq(first + index as u64), entry))
+        (skip..self.entries.len()).map(|index| (Seq(self.base.0 + 1 + index as u64), &self.entries[index]))
     }
 }
 

@@ -51,6 +51,7 @@ pub enum Asker {
 
 impl Asker {
     /// Answers; a part is kept until all parts of its request are there.
+    #[inline]
     pub fn answer<M>(self, effects: &mut impl Effects<M>, gathers: &mut Gathers, body: &ResponseBody, value: &[u8]) {
         match self {
             Self::Client(token) => effects.reply(token, body, value),
@@ -154,6 +155,7 @@ pub trait Requests<M> {
     fn status(&self) -> String;
 
     /// A client's request.
+    #[inline]
     fn on_request<E: Effects<M>>(&mut self, effects: &mut E, token: Token, mut request: Request) {
         bind_to_content(&mut request);
         let asker = Asker::Client(token);
@@ -197,6 +199,7 @@ pub trait Requests<M> {
     }
 
     /// Begins a write, or refuses it.
+    #[inline]
     fn write<E: Effects<M>>(&mut self, effects: &mut E, asker: Asker, write: NewWrite) {
         match refuse_write(self.limits(), &write) {
             Some(refusal) => asker.answer(effects, self.gathers(), &refusal, &[]),
@@ -247,6 +250,7 @@ pub trait Requests<M> {
     }
 }
 
+#[inline]
 fn refuse_write(limits: RequestLimits, write: &NewWrite) -> Option<ResponseBody> {
     let refusal = refuse_key(&write.key, limits.key_bytes_max)
         .or_else(|| refuse_value(write.value.len(), limits.value_bytes_max))

@@ -6,13 +6,12 @@ use star_core::{
     ids::{Seq, ServerId},
     message::ResponseBody,
     protocol::Effects,
-    replication::dirty_keys,
     store::{Modified, Objects},
 };
 
 use super::{
     config::Bug,
-    context::{Context, PREFETCHED},
+    context::Context,
     message::{Message, Outcome},
     pending::Pending,
     replica::Replica,
@@ -50,16 +49,13 @@ impl Replica {
     /// Applies the writes up to `seq`, which the tail has, in order.
     pub(crate) fn commit_to<S: Objects, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, seq: Seq) {
         let seq = seq.min(self.ready());
-        for index in 0..seq.0.saturating_sub(self.committed.0) as usize {
-            if index % PREFETCHED == 0 && self.committed.next() < seq {
-                let next = (self.committed.0 + 1..=seq.0).take(PREFETCHED).filter_map(|seq| self.log.get(Seq(seq)));
-                cx.store.expect_changes(next.map(|pending| (pending.hint, pending.place)));
-            }
+        while self.committed < seq {
             let Some(pending) = self.log.pop() else { break };
             self.committed = self.committed.next();
             self.ack_due = true;
             self.apply(cx, self.committed, pending);
         }
+        cx.store.free_replaced();
     }
 
     /// Applies one committed write and answers its client if this server is its origin.
@@ -68,7 +64,7 @@ impl Replica {
         let Pending { entry, place, hint, .. } = pending;
         if let Some(version) = entry.effect() {
             let written = (version, Modified::NONE);
-            dirty_keys::apply(cx.store, &mut self.dirty, seq, (&entry.key, hint), place, written);
+            self.dirty.apply(cx.store, seq, (&entry.key, hint), place, written);
         }
         if let Some(name) = entry.remembered_as() {
             self.sessions.settle(seq, name, entry.outcome, cx.config.requests_max);

@@ -6,7 +6,6 @@ use std::collections::BTreeMap;
 
 use star_core::{
     ids::{Epoch, Seq, ServerId, StarId},
-    replication::dirty_keys,
     store::Objects,
 };
 
@@ -85,7 +84,7 @@ impl Replica {
                 ));
             }
         }
-        dirty_keys::check(star, &self.dirty, &changed, store)?;
+        self.dirty.check(star, &changed, store)?;
         if self.installed && self.is_tail(me) && self.committed != self.ready() {
             return Err(format!("star {star}: the tail has {} and has applied {}", self.ready(), self.committed));
         }

@@ -8,7 +8,6 @@ use bytes::{Bytes, BytesMut};
 use star_core::{
     ids::{Seq, ServerId},
     protocol::Effects,
-    replication::dirty_keys,
     store::{Hint, Objects},
 };
 
@@ -162,7 +161,7 @@ impl Replica {
         if entry.operation == Operation::Delete {
             self.version_floor = self.version_floor.max(version);
         }
-        dirty_keys::record(&mut self.dirty, seq, &entry.key, entry.operation, version);
+        self.dirty.record(seq, &entry.key, entry.operation, version);
     }
 
     /// Finds the dirty keys again from the log, after its end was taken back.

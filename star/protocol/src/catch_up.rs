@@ -23,7 +23,7 @@ mod write_limit;
 
 use star_core::{
     ids::{Seq, ServerId},
-    replication::{catch_up::Since, log::Log},
+    replication::catch_up::Since,
     store::{first_keys, prelude::*},
 };
 
@@ -61,14 +61,14 @@ impl Replica {
             return self.leaving.is_ready();
         }
         // What an earlier run had begun to copy may be newer than the order that this server took over.
-        let is_of_one_seq = !config.is_durable || self.committed >= self.copy.learner.goal();
-        let holds_base = self.installed && self.ready >= self.base && self.has_synced(config, self.base);
+        let is_of_one_seq = !config.is_durable || self.order.committed() >= self.copy.learner.goal();
+        let holds_base = self.installed && self.order.ready() >= self.base && self.has_synced(config, self.base);
         self.view.joining.contains(&me) && holds_base && is_of_one_seq
     }
 
     /// A new view: replies to requests of the one before are not taken any more.
     pub(crate) fn restart_catch_up(&mut self, cx: &Context<'_, impl Io>) {
-        self.copy.learner.on_view(&cx.facts(self.star, &self.view, self.committed));
+        self.copy.learner.on_view(&cx.facts(self.star, &self.view, self.order.committed()));
         self.copy.write_limits.on_view(&self.view, cx.now);
         self.copy.source = Source::default();
     }
@@ -78,7 +78,7 @@ impl Replica {
         self.run_learner(cx, Learner::resume);
         let learner = &mut self.copy.learner;
         if !self.moved.delays_catch_up(cx.config)
-            && learner.wants_request(&cx.facts(self.star, &self.view, self.committed))
+            && learner.wants_request(&cx.facts(self.star, &self.view, self.order.committed()))
             && learner.is_request_due(cx.now, cx.config, self.star, &mut cx.shared.large_parts)
         {
             self.run_learner(cx, Learner::request_next);
@@ -91,7 +91,7 @@ impl Replica {
         cx: &mut Context<'_, I>,
         decide: impl FnOnce(&mut Learner, &Facts<'_, I::Store>) -> Option<Decision>,
     ) {
-        let facts = cx.facts(self.star, &self.view, self.committed);
+        let facts = cx.facts(self.star, &self.view, self.order.committed());
         let Some(decision) = decide(&mut self.copy.learner, &facts) else { return };
         match self.protect_second_copy(cx, decision) {
             Decision::Send(to, request) => self.send(cx, to, request),
@@ -139,24 +139,24 @@ impl Replica {
             _ => {}
         }
         if is_needed && self.is_mixed() {
-            self.keep_up_to(cx, self.disk.kept_up_to.max(self.ready));
-        } else if is_needed && self.ready >= self.copy.learner.goal() {
-            self.keep_up_to(cx, self.ready);
+            self.keep_up_to(cx, self.disk.kept_up_to.max(self.order.ready()));
+        } else if is_needed && self.order.ready() >= self.copy.learner.goal() {
+            self.keep_up_to(cx, self.order.ready());
         }
-        if self.ready == self.committed || self.view.is_member(cx.me()) {
+        if self.order.ready() == self.order.committed() || self.view.is_member(cx.me()) {
             return decision;
         }
-        if self.disk.kept_up_to < self.ready {
+        if self.disk.kept_up_to < self.order.ready() {
             self.leave(cx);
             return decision;
         }
         match decision {
-            Decision::Apply(Some(part), step) if step.follows_up_to(self.ready) == Some(false) => {
+            Decision::Apply(Some(part), step) if step.follows_up_to(self.order.ready()) == Some(false) => {
                 self.copy.learner.stage(*part);
                 Decision::Apply(None, step)
             }
             Decision::Apply(Some(ref part), ref step)
-                if step.follows_up_to(self.ready) == Some(true)
+                if step.follows_up_to(self.order.ready()) == Some(true)
                     && Part::can_store_all(self.copy.learner.staged().iter().chain([&**part]), cx.store) =>
             {
                 self.leave(cx);
@@ -185,17 +185,17 @@ impl Replica {
     /// Returns whether a catch-up has begun to change a copy that was complete while the shard lacked copies. Its objects are of no one
     /// seq, but each is at least as new as the acknowledged writes that the copy had.
     pub fn is_mixed(&self) -> bool {
-        self.disk.kept_up_to > Seq(0) && (self.ready == Seq(0) || self.ready < self.copy.learner.goal())
+        self.disk.kept_up_to > Seq(0) && (self.order.ready() == Seq(0) || self.order.ready() < self.copy.learner.goal())
     }
 
     /// Returns the seq up to which this copy has every acknowledged write, or a later write of its key.
     pub fn last_kept(&self) -> Seq {
-        if self.is_mixed() { self.disk.kept_up_to.max(self.ready) } else { self.ready }
+        if self.is_mixed() { self.disk.kept_up_to.max(self.order.ready()) } else { self.order.ready() }
     }
 
     /// Handles a part of what this server lacks.
     pub(crate) fn on_changes(&mut self, cx: &mut Context<'_, impl Io>, reply: Reply) {
-        let facts = cx.facts(self.star, &self.view, self.committed);
+        let facts = cx.facts(self.star, &self.view, self.order.committed());
         let Some((request, was_queued)) = self.copy.learner.accept(&facts, &reply) else { return };
         if was_queued {
             cx.shared.large_parts.leave(self.star);
@@ -240,7 +240,7 @@ impl Replica {
         if advance == Advance::Complete {
             self.now_exact(cx, step.committed);
         }
-        let facts = cx.facts(self.star, &self.view, self.committed);
+        let facts = cx.facts(self.star, &self.view, self.order.committed());
         if let Some(last) = self.copy.learner.renew_limit(&facts, &self.copy.recent, step, advance) {
             self.send(cx, self.view.leader, Body::WriteLimit { last });
         }
@@ -249,8 +249,8 @@ impl Replica {
 
     /// Updates the progress of this server's join. Runs on every tick.
     pub(crate) fn watch_join(&mut self, cx: &Context<'_, impl Io>) {
-        let ready = (self.view.is_member(cx.me()) && self.installed).then(|| self.ready.min(self.base));
-        let facts = cx.facts(self.star, &self.view, self.committed);
+        let ready = (self.view.is_member(cx.me()) && self.installed).then(|| self.order.ready().min(self.base));
+        let facts = cx.facts(self.star, &self.view, self.order.committed());
         self.copy.learner.watch_join(&facts, self.moved.delays_catch_up(cx.config), ready);
     }
 
@@ -272,7 +272,7 @@ impl Replica {
             version_floor: self.version_floor,
             repairs: &self.disk.value_repairs,
         };
-        match self.copy.source.answer(&cx.facts(self.star, &self.view, self.committed), &contents, request) {
+        match self.copy.source.answer(&cx.facts(self.star, &self.view, self.order.committed()), &contents, request) {
             Some(Answer::Reply(body, values)) => self.send_with_tail(cx, from, body, values),
             Some(Answer::Repair(keys)) => keys.iter().for_each(|key| drop(self.repair_value(cx, key))),
             None => {}
@@ -282,9 +282,11 @@ impl Replica {
     /// Returns whether a short view has yet to apply writes that an earlier one may have acknowledged. With a failing disk it may never
     /// do so, and its copy must be saved. It then withholds that only from a learner whose own copy, up to `last_kept`, has later writes.
     fn may_lack_acknowledged(&self, cx: &Context<'_, impl Io>, last_kept: Seq) -> bool {
-        let base = if self.installed { self.base } else { self.ready };
+        let base = if self.installed { self.base } else { self.order.ready() };
         let is_sound = || cx.shared.cluster.as_ref().is_some_and(|cluster| !cluster.is_ailing(cx.me()));
-        self.needs_second_copy(cx.config) && self.committed < base && (self.committed < last_kept || is_sound())
+        self.needs_second_copy(cx.config)
+            && self.order.committed() < base
+            && (self.order.committed() < last_kept || is_sound())
     }
 
     /// Handles the requests again that have waited for the disk.
@@ -294,7 +296,7 @@ impl Replica {
 
     /// Handles a learner's limit at the leader.
     pub(crate) fn on_write_limit(&mut self, cx: &mut Context<'_, impl Io>, from: ServerId, last: Seq) {
-        if self.leads(cx.me()) && self.view.learners.contains(&from) {
+        if self.view.is_leader() && self.view.learners.contains(&from) {
             self.copy.write_limits.set(from, last, cx.now);
             self.release_writes(cx);
         }
@@ -303,10 +305,10 @@ impl Replica {
     /// Expires old limits, and stamps the waiting writes that the others permit.
     pub(crate) fn release_writes(&mut self, cx: &mut Context<'_, impl Io>) {
         self.copy.write_limits.update(cx.now);
-        if !self.copy.write_limits.has_waiting() || !self.installed || !self.leads(cx.me()) {
+        if !self.copy.write_limits.has_waiting() || !self.installed || !self.view.is_leader() {
             return;
         }
-        while let Some(id) = self.copy.write_limits.release(self.log.last()) {
+        while let Some(id) = self.copy.write_limits.release(self.order.last()) {
             // The write may have been dropped meanwhile, and a late copy of it may be incomplete.
             if self.buffer.get(&id).is_some_and(Buffered::is_complete) {
                 self.stamp(cx, id);
@@ -319,7 +321,7 @@ impl Replica {
     /// of that order comes another way now, object by object, so it must not stand beside it. Nothing is lost with it:
     /// a joining member is nobody's copy.
     pub(crate) fn fall_behind(&mut self, cx: &mut Context<'_, impl Io>, committed: Seq) {
-        if self.copy.learner.fall_behind(self.committed) {
+        if self.copy.learner.fall_behind(self.order.committed()) {
             self.leave_order(cx, committed);
             self.run_learner(cx, Learner::request_at_position);
         }
@@ -329,8 +331,6 @@ impl Replica {
     pub(crate) fn leave_order(&mut self, cx: &mut Context<'_, impl Io>, seq: Seq) {
         self.journal_behind(cx, seq);
         self.drop_order(cx, seq);
-        self.ready = self.committed;
-        self.log = Log::after(self.committed);
     }
 
     /// This server holds the star as it was at `seq`.
@@ -354,12 +354,12 @@ impl Replica {
     /// Leaves the order that a joining member had begun to take over: what it lacks up to `seq` has come another way.
     fn drop_order(&mut self, cx: &mut Context<'_, impl Io>, seq: Seq) {
         self.clear_dirty(cx.store);
-        while let Some(stamp) = self.log.pop() {
-            if self.log.base() <= seq {
-                self.missing.remove(&stamp.write);
+        for (at, stamp) in self.order.cut_after(self.order.committed()) {
+            if at <= seq {
+                self.buffer.forget_missing(&stamp.write);
                 self.drop_write(cx, stamp.write);
             } else {
-                self.take_stamp_back(cx.config.planted_bug(), self.log.base(), &stamp);
+                self.take_stamp_back(cx.config.planted_bug(), at, &stamp);
             }
         }
     }
@@ -379,10 +379,10 @@ impl Replica {
     /// Forgets which point of the order the objects are of.
     pub(crate) fn forget_order(&mut self, cx: &mut Context<'_, impl Io>) {
         self.journal_forgotten(cx);
-        if self.committed < self.ready && self.ready <= self.disk.kept_up_to {
+        if self.order.committed() < self.order.ready() && self.order.ready() <= self.disk.kept_up_to {
             // The journal records no commit, because other servers may have given these seqs to other writes.
             self.record_copy_start(cx);
-            self.commit_to(cx, self.ready);
+            self.commit_to(cx, self.order.ready());
         }
         self.drop_order(cx, Seq(0));
         self.reset_log(Seq(0));

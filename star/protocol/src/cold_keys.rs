@@ -23,7 +23,7 @@ pub(crate) use self::waits::KeyWaits;
 use self::waits::fetch_next_keys;
 use crate::{
     context::{Context, Io},
-    message::{Outcome, WriteId},
+    message::{Outcome, Stamp, WriteId},
     replica::Replica,
 };
 
@@ -77,7 +77,7 @@ impl Replica {
     /// Returns the response to a request that needs an unreadable part of the index.
     pub(crate) fn index_damage_error(&self, cx: &Context<'_, impl Io>) -> ResponseBody {
         let what = format!("the key index of star {} is damaged on the disk of {}", self.star, cx.config.name);
-        if self.peers.is_empty() {
+        if self.view.peers().is_empty() {
             let advice = "Its other keys are served. `star status` names the next command";
             let text = format!("{what}, and no other server serves that star. {advice}");
             ResponseBody::Error(Failure::new(ErrorCode::Damaged, text).with_kind(FailureKind::IndexDamaged))
@@ -95,7 +95,11 @@ impl Replica {
     #[inline(never)]
     fn fetch_keys_for(&mut self, cx: &mut Context<'_, impl Io>, id: WriteId) -> bool {
         let Some(write) = self.buffer.get(&id).filter(|write| write.seq.is_none()) else { return false };
-        let keys = self.key_waits.fetch(&cx.facts(self.star, &self.view, self.committed), write, self.peers.is_empty());
+        let keys = self.key_waits.fetch(
+            &cx.facts(self.star, &self.view, self.order.committed()),
+            write,
+            self.view.peers().is_empty(),
+        );
         if keys == Availability::Damaged {
             self.refuse_unreadable_write(cx, id);
         }
@@ -105,27 +109,28 @@ impl Replica {
     /// Ends a write whose version the leader cannot know. Its stamp is a refusal, which no replica remembers.
     fn refuse_unreadable_write(&mut self, cx: &mut Context<'_, impl Io>, id: WriteId) {
         let Some(write) = self.buffer.get_mut(&id) else { return };
-        let stamp = self.sessions.judge(&write.head, || self.log.last().next(), None).refusal(id);
+        let stamp = self.sessions.judge(&write.head, || self.order.last().next(), None).refusal(id);
         if let Some(asker) = write.asker.take_if(|_| stamp.outcome == Outcome::NoSpace) {
             cx.answer(asker, &self.index_damage_error(cx), &[]);
         }
         self.add_stamp(stamp);
-        self.advance_ready(cx);
+        self.advance_ready(cx, None);
     }
 
     /// Returns whether a member must wait for the key of the next write that gets ready. A write may replace an unreadable object.
     #[inline]
-    pub(crate) fn awaits_key(&self, cx: &Context<'_, impl Io>) -> bool {
+    pub(crate) fn awaits_key(&self, cx: &Context<'_, impl Io>, stamp: &Stamp) -> bool {
         cx.store.key_index().is_some()
-            && !self.leads(cx.me())
-            && fetch_next_keys(cx.store, &self.log, self.ready, &self.buffer)
+            && !self.view.is_leader()
+            && self.is_held(stamp)
+            && fetch_next_keys(cx.store, &self.order, &self.buffer)
     }
 
     /// Continues the writes that wait for keys.
     pub(crate) fn continue_writes(&mut self, cx: &mut Context<'_, impl Io>, fetched: &Set<Key>) {
         let waiting = self.key_waits.take_fetched(&self.buffer, fetched);
         // A new leader stamps all writes when it installs its view.
-        if self.installed && self.leads(cx.me()) {
+        if self.installed && self.view.is_leader() {
             waiting.into_iter().for_each(|id| self.stamp(cx, id));
         }
         self.advance(cx);

@@ -24,7 +24,7 @@ use super::{
     idle::Activity,
     invariants::Violation,
     journal::Journal,
-    message::Message,
+    message::{Message, Operation, WriteHead},
     moved::Drops,
     node::StarNode,
     objects::{Arrived, WallClock},
@@ -95,11 +95,7 @@ pub(crate) struct Shared {
     pub(crate) peer_batches: PeerBatches,
     /// The number of this server's latest write.
     pub(crate) last_write: u64,
-    /// Bytes of values of this server's own clients that are not committed yet.
-    pub(crate) own_bytes: u64,
-    /// The number of those writes, and of those with a value.
-    pub(crate) own_writes: u64,
-    pub(crate) own_values: u64,
+    pub(crate) own: OwnWrites,
     pub(crate) write_queue: WriteQueue,
     pub(crate) overload: OverloadDetector,
     /// Bytes of values that this server has stamped, as the leader of stars, and not applied.
@@ -140,10 +136,37 @@ pub(crate) struct Shared {
     pub(crate) counters: Counters,
 }
 
+/// Counts the uncommitted writes that this server has accepted, in all shards.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct OwnWrites {
+    pub(crate) count: u64,
+    /// The number of those with a value.
+    pub(crate) values: u64,
+    /// What they are charged against the buffer limit.
+    pub(crate) bytes: u64,
+}
+
+impl OwnWrites {
+    #[inline]
+    pub(crate) fn add(&mut self, head: &WriteHead) {
+        self.count += 1;
+        self.values += u64::from(head.operation != Operation::Delete);
+        self.bytes += charged_bytes(head.value_bytes);
+    }
+
+    #[inline]
+    pub(crate) fn remove(&mut self, head: &WriteHead) {
+        self.count -= 1;
+        self.values -= u64::from(head.operation != Operation::Delete);
+        self.bytes -= charged_bytes(head.value_bytes);
+    }
+}
+
 impl Shared {
     /// Refuses a request whose writes take `wanted_bytes` more, if this server holds too much unfinished already.
+    #[inline]
     pub(crate) fn refuse_overload(&self, config: &NodeConfig, wanted_bytes: u64) -> Option<ResponseBody> {
-        refuse_overload(&config.name, self.own_bytes + self.write_queue.bytes(), wanted_bytes, config.buffer_bytes_max)
+        refuse_overload(&config.name, self.own.bytes + self.write_queue.bytes(), wanted_bytes, config.buffer_bytes_max)
     }
 }
 
@@ -165,6 +188,7 @@ impl<I: Io> Context<'_, I> {
     }
 
     /// Answers whoever asked.
+    #[inline]
     pub(crate) fn answer(&mut self, asker: Asker, body: &ResponseBody, value: &[u8]) {
         asker.answer(self.effects, &mut self.shared.gathers, body, value);
     }
@@ -190,6 +214,7 @@ impl<I: Io> Context<'_, I> {
 
 impl<S: Store> StarNode<S> {
     /// A replica, and the rest of the server around it.
+    #[inline]
     pub(crate) fn parts<'a, E: Effects<Message>>(
         &'a mut self,
         star: usize,
@@ -205,7 +230,7 @@ impl<S: Store> StarNode<S> {
     /// Returns what a part of a replica may read.
     pub(crate) fn facts<'a>(&'a self, replica: &'a Replica) -> Facts<'a, S> {
         let Self { config, shared, store, .. } = self;
-        let Replica { star, view, committed, .. } = replica;
-        Facts { now: shared.now, config, store, shared, star: *star, view, committed: *committed }
+        let Replica { star, view, order, .. } = replica;
+        Facts { now: shared.now, config, store, shared, star: *star, view, committed: order.committed() }
     }
 }

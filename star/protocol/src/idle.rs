@@ -83,8 +83,6 @@ impl<S: Store> StarNode<S> {
             || replica.moved.is_removing()
             || matches!(replica.disk.attachment, Attachment::Requested(_) | Attachment::Snapshotting)
             || replica.disk.value_repairs.running().next().is_some()
-            || (replica.leads(self.config.me)
-                && catalog.has_deadlines()
-                && catalog.due(next_tick_ms()).next().is_some())
+            || (replica.view.is_leader() && catalog.has_deadlines() && catalog.due(next_tick_ms()).next().is_some())
     }
 }

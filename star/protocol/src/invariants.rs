@@ -8,14 +8,14 @@ mod runtime;
 use star_core::{
     ids::{Epoch, Seq, ServerId, StarId},
     key::Key,
-    replication::{dirty_keys, requests::charged_bytes},
     store::Store,
 };
 
 pub(crate) use self::runtime::Watermarks;
 pub use self::runtime::{Invariant, Violation};
 use super::{
-    message::{Operation, Remembered, Stamp},
+    context::OwnWrites,
+    message::{Remembered, Stamp},
     node::StarNode,
     replica::Replica,
 };
@@ -58,8 +58,8 @@ impl Replica {
             installed: self.installed,
             serving: self.serves(me),
             members: &self.view.members,
-            ready: self.ready,
-            committed: self.committed,
+            ready: self.order.ready(),
+            committed: self.order.committed(),
             base: self.base,
             buffered: self.buffer.len(),
         }
@@ -67,7 +67,7 @@ impl Replica {
 
     /// The stamps after `after` that are not committed, with their seqs.
     pub fn stamps_from(&self, after: Seq) -> impl Iterator<Item = (Seq, &Stamp)> {
-        self.log.iter_after(after.max(self.committed))
+        self.order.iter_after(after.max(self.order.committed()))
     }
 
     /// What is remembered of typed clients as of `committed`: the same at every member.
@@ -83,12 +83,12 @@ impl Replica {
     /// What is wrong with this replica, if anything.
     fn check<S: Store>(&self, store: &S) -> Result<(), String> {
         let star = self.star;
-        let (committed, ready, last) = (self.committed, self.ready, self.log.last());
+        let (committed, ready, last) = (self.order.committed(), self.order.ready(), self.order.last());
         if !(committed <= ready && ready <= last) {
             return Err(format!("star {star}: committed {committed} <= ready {ready} <= last {last} does not hold"));
         }
         let mut changed = std::collections::BTreeMap::new();
-        for (seq, stamp) in self.log.iter_after(committed).take_while(|(seq, _)| *seq <= ready) {
+        for (seq, stamp) in self.order.iter_ready() {
             if !stamp.is_remembered() {
                 continue;
             }
@@ -99,11 +99,11 @@ impl Replica {
                 changed.insert(&write.head.key, seq);
             }
         }
-        dirty_keys::check(star, &self.dirty, &changed, store)?;
+        self.dirty.check(star, &changed, store)?;
         for write in self.buffer.values() {
             let id = write.head.id;
             if let Some(seq) = write.seq
-                && self.log.get(seq).map(|stamp| stamp.write) != Some(id)
+                && self.order.get(seq).map(|stamp| stamp.write) != Some(id)
             {
                 return Err(format!("star {star}: write {id:?} has seq {seq}, but the log does not have it there"));
             }
@@ -128,23 +128,14 @@ impl Replica {
 impl<S: Store> StarNode<S> {
     /// What is wrong with this server, if anything.
     pub fn check(&self) -> Result<(), String> {
-        let own = || self.replicas.iter().flat_map(|one| one.buffer.values()).filter(|write| write.is_own);
-        let (held, counted): (u64, _) =
-            (own().map(|write| charged_bytes(write.head.value_bytes)).sum(), self.shared.own_bytes);
-        if held != counted {
+        let mut held = OwnWrites::default();
+        let writes = self.replicas.iter().flat_map(|one| one.buffer.values());
+        writes.filter(|write| write.is_own).for_each(|write| held.add(&write.head));
+        if held != self.shared.own {
             return Err(format!(
-                "buffer accounting: {held} bytes of writes are in flight, but the counter is {counted}"
+                "buffer accounting: {held:?} are in flight, but the counters are {:?}",
+                self.shared.own
             ));
-        }
-        let held = own().filter(|write| write.head.operation != Operation::Delete).count() as u64;
-        if held != self.shared.own_values {
-            let counted = self.shared.own_values;
-            return Err(format!("{held} values of this server are in flight, but the counter is {counted}"));
-        }
-        let held = own().count() as u64;
-        let counted = self.shared.own_writes;
-        if held != counted {
-            return Err(format!("{held} writes of this server are in flight, but the counter is {counted}"));
         }
         let held: usize = self.replicas.iter().map(|replica| replica.reads.disk.assembling_bytes()).sum();
         let counted = self.shared.assembling_bytes;

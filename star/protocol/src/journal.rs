@@ -15,9 +15,9 @@ use std::{
 use star_core::{
     ClusterState, View,
     ids::{Epoch, Incarnation, Seq, ServerId, StarId},
-    message::{ResponseBody, to_postcard},
+    message::ResponseBody,
     protocol::{Effects, Protocol, Token},
-    store::{REFERENCED_BYTES_MIN, Store},
+    store::Store,
     time::Time,
 };
 
@@ -38,7 +38,7 @@ pub use self::{
 };
 use self::{
     position::Positions,
-    record::{Change, Record, put_ready},
+    record::{Change, Record, decode_all, put_batch, put_record},
 };
 use super::{
     catch_up::Part,
@@ -46,6 +46,7 @@ use super::{
     context::{Context, Io},
     message::{Message, Stamp},
     node::StarNode,
+    record::{Records, encode, fits},
     replica::{Buffered, Durability, Replica},
 };
 
@@ -71,34 +72,22 @@ pub(crate) struct Journal {
 
 impl Journal {
     fn add(&mut self, record: &Record<'_>, value: &[u8]) {
-        self.add_with(|out| to_postcard(record, out), value);
-    }
-
-    /// Adds a record whose encoding `put` appends, followed by `value`.
-    fn add_with(&mut self, put: impl FnOnce(&mut Vec<u8>), value: &[u8]) {
-        if !self.is_on {
-            return;
+        if self.is_on {
+            self.count += 1;
+            put_record(&mut self.records, record, value);
         }
-        self.count += 1;
-        let begin = self.records.len();
-        self.records.extend_from_slice(&[0; 8]);
-        put(&mut self.records);
-        let head = (self.records.len() - begin - 8) as u32;
-        self.records.extend_from_slice(value);
-        self.records[begin..begin + 4].copy_from_slice(&head.to_le_bytes());
-        self.records[begin + 4..begin + 8].copy_from_slice(&(value.len() as u32).to_le_bytes());
     }
 
     /// Records that a star's next write is ready. Returns whether the record has a reference instead of the value.
     #[inline]
     fn ready(&mut self, store: &mut impl Store, star: StarId, stamp: &Stamp, write: Option<&Buffered>) -> bool {
-        let large = write.filter(|write| write.head.value_bytes as usize >= REFERENCED_BYTES_MIN);
-        if large.is_some_and(|write| self.ready_by_reference(store, star, stamp, write)) {
-            return true;
+        if let Some(write) = write.filter(|write| !fits(&write.head)) {
+            return self.ready_large(store, star, stamp, write);
         }
         // Record the value even if the write changes nothing: other servers may have to fetch it from here.
-        let value = write.map_or(&[][..], |write| write.value(store));
-        self.add_with(|out| put_ready(star, stamp, write.map(|write| &write.head), out), value);
+        let write = write.map(|write| (&write.head, write.value(store)));
+        self.count += 1;
+        put_batch(&mut self.records, star, |out| encode(out, stamp, write));
         false
     }
 
@@ -145,18 +134,24 @@ pub(crate) struct JournalProgress {
 
 impl Replica {
     /// Returns the highest seq that this server may acknowledge: it is ready and, with a journal, synced.
+    #[inline]
     pub(crate) fn ackable_seq(&self, config: &NodeConfig) -> Seq {
-        if config.is_durable { self.disk.journaled.synced.unwrap_or_default().min(self.ready) } else { self.ready }
+        if config.is_durable {
+            self.disk.journaled.synced.unwrap_or_default().min(self.order.ready())
+        } else {
+            self.order.ready()
+        }
     }
 
     /// Schedules an ack after `ready` has advanced. It is sent once that is on disk.
+    #[inline]
     pub(crate) fn schedule_ack(&mut self, cx: &Context<'_, impl Io>) {
         if cx.config.is_durable {
             // If this turn has no record, everything that the ack depends on is in earlier batches.
             let turn = cx.shared.journal.last_batch();
             match self.disk.journaled.due.back_mut().filter(|due| due.turn == turn) {
-                Some(due) => due.seq = self.ready,
-                None => self.disk.journaled.due.push_back(DueAck { turn, seq: self.ready }),
+                Some(due) => due.seq = self.order.ready(),
+                None => self.disk.journaled.due.push_back(DueAck { turn, seq: self.order.ready() }),
             }
         }
         self.leader_link.is_ack_due |= !cx.config.is_durable || cx.config.has_bug(JournalBug::AckBeforeSync);
@@ -189,7 +184,7 @@ impl Replica {
 
     /// Returns the latest epoch in which this server held all writes that preceded it.
     pub(crate) fn taken_over(&self) -> Epoch {
-        if self.installed && self.ready >= self.base { self.view.epoch } else { self.disk.journaled.taken_over }
+        if self.installed && self.order.ready() >= self.base { self.view.epoch } else { self.disk.journaled.taken_over }
     }
 
     /// Records the epoch a second time once this server holds all writes that preceded it. Otherwise the journal would not show that until
@@ -198,7 +193,7 @@ impl Replica {
         let epoch = self.taken_over();
         if self.disk.journaled.taken_over < epoch {
             self.disk.journaled.taken_over = epoch;
-            self.follow_order(&mut cx.shared.journal, self.ready);
+            self.follow_order(&mut cx.shared.journal, self.order.ready());
             self.write(cx, Change::epoch(epoch, &self.view), &[]);
         }
     }
@@ -209,7 +204,7 @@ impl Replica {
     }
 
     pub(crate) fn journal_cut(&mut self, cx: &mut Context<'_, impl Io>, keep: Seq) {
-        if keep < self.ready {
+        if keep < self.order.ready() {
             self.write(cx, Change::CutAfter(keep), &[]);
         }
     }
@@ -220,33 +215,43 @@ impl Replica {
         self.write(cx, Change::State(Box::new(state)), &[]);
     }
 
-    /// Records the next ready write with its value.
-    pub(crate) fn journal_ready(&mut self, cx: &mut Context<'_, impl Io>, stamp: &Stamp) {
+    /// Records the writes that have become ready after a seq. If they are those in `received`, that takes one copy.
+    #[inline]
+    pub(crate) fn journal_ready(&mut self, cx: &mut Context<'_, impl Io>, after: Seq, received: Option<Records<'_>>) {
         if self.disk.tally.order != self.view.epoch {
-            self.follow_order(&mut cx.shared.journal, Seq(self.ready.0 - 1));
+            self.follow_order(&mut cx.shared.journal, after);
         }
-        if !self.count_record(&mut cx.shared.journal) {
+        let count = self.order.ready().0 - after.0;
+        if !self.count_records(&mut cx.shared.journal, count) {
             return;
         }
-        let write = self.buffer.get(&stamp.write).filter(|_| stamp.is_remembered());
-        if cx.shared.journal.ready(cx.store, self.star, stamp, write) {
-            self.disk.journaled.last_referenced = self.ready;
+        let journal = &mut cx.shared.journal;
+        if let Some(records) = received.filter(|records| (records.after, records.last) == (after, self.order.ready())) {
+            journal.count += count as usize;
+            return put_batch(&mut journal.records, self.star, |out| out.extend_from_slice(records.bytes));
+        }
+        for (seq, stamp) in self.order.iter_after(after).take(count as usize) {
+            let write = self.buffer.get(&stamp.write).filter(|_| stamp.is_remembered());
+            if journal.ready(cx.store, self.star, stamp, write) {
+                self.disk.journaled.last_referenced = seq;
+            }
         }
     }
 
     /// Records that the log follows the current epoch's order from now on. It has kept the writes up to `kept`, which are committed.
     fn follow_order(&mut self, journal: &mut Journal, kept: Seq) {
         let before = std::mem::replace(&mut self.disk.tally.order, self.view.epoch);
-        if before != self.view.epoch && before > Epoch(0) && self.count_record(journal) {
+        if before != self.view.epoch && before > Epoch(0) && self.count_records(journal, 1) {
             journal.add(&Record::Star(self.star, Change::Superseded { epoch: before, committed: kept }), &[]);
         }
     }
 
-    /// Counts the star's next record. Returns false if the journal accepts no records of the star.
-    fn count_record(&mut self, journal: &mut Journal) -> bool {
+    /// Counts the star's next records. Returns false if the journal accepts no records of the star.
+    #[inline]
+    fn count_records(&mut self, journal: &mut Journal, count: u64) -> bool {
         let is_written = journal.is_on && self.disk.attachment.is_writing();
         if is_written {
-            self.disk.tally.records += 1;
+            self.disk.tally.records += count;
             if std::mem::replace(&mut self.disk.tally.turn, journal.turn) != journal.turn {
                 journal.positions.changed.push(self.star);
             }
@@ -293,16 +298,16 @@ impl Replica {
     /// Records a change, preceded by the committed seq if that has changed.
     fn write(&mut self, cx: &mut Context<'_, impl Io>, change: Change<'_>, value: &[u8]) {
         self.journal_committed(&mut cx.shared.journal);
-        if self.count_record(&mut cx.shared.journal) {
+        if self.count_records(&mut cx.shared.journal, 1) {
             cx.shared.journal.add(&Record::Star(self.star, change), value);
         }
     }
 
     /// Records the committed seq. This may lag, because a restarted server learns it from its peers.
     fn journal_committed(&mut self, journal: &mut Journal) {
-        if self.disk.journaled.committed != self.committed && self.count_record(journal) {
-            self.disk.journaled.committed = self.committed;
-            journal.add(&Record::Star(self.star, Change::Committed(self.committed)), &[]);
+        if self.disk.journaled.committed != self.order.committed() && self.count_records(journal, 1) {
+            self.disk.journaled.committed = self.order.committed();
+            journal.add(&Record::Star(self.star, Change::Committed(self.order.committed())), &[]);
         }
     }
 }

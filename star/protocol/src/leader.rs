@@ -25,12 +25,12 @@ impl Replica {
             self.expire_before(cx, id);
         }
         let Some(write) = self.buffer.get(&id).filter(|write| write.seq.is_none()) else { return };
-        if self.copy.write_limits.is_reached(self.log.last()) {
+        if self.copy.write_limits.is_reached(self.order.last()) {
             cx.shared.counters.writes_delayed += u64::from(self.copy.write_limits.delay(id));
             return;
         }
         let (value_bytes, mut hint) = (u64::from(write.head.value_bytes), write.hint);
-        let stamp = match self.sessions.judge(&write.head, || self.log.last().next(), cx.config.planted_bug()) {
+        let stamp = match self.sessions.judge(&write.head, || self.order.last().next(), cx.config.planted_bug()) {
             Standing::Done(outcome) => Stamp { write: id, outcome, repeat: true },
             Standing::Forgotten => Stamp { write: id, outcome: Outcome::Forgotten, repeat: false },
             Standing::New => {
@@ -42,14 +42,13 @@ impl Replica {
             self.promised_bytes += value_bytes;
             cx.shared.promised_bytes += value_bytes;
         }
-        self.log.push(stamp);
-        let seq = self.log.last();
+        let seq = self.order.push(stamp);
         if let Some(write) = self.buffer.get_mut(&id) {
             (write.seq, write.hint) = (Some(seq), hint);
         }
         cx.shared.counters.stamped += 1;
         // `ready` follows at once, because the decision about the next write rests on the dirty marks of this one.
-        self.advance_ready(cx);
+        self.advance_ready(cx, None);
     }
 
     /// Returns whether a write must wait, because the view has too few holders. The leader's own deletes continue: no client waits for
@@ -66,7 +65,7 @@ impl Replica {
         if !self.copy_shortage.has_lasted(cx.now) || !self.installed {
             return;
         }
-        let leads = self.leads(cx.me());
+        let leads = self.view.is_leader();
         for id in self.buffer.ids_where(|write| write.seq.is_none() && write.asker.is_some()) {
             let Some(write) = self.buffer.get_mut(&id) else { continue };
             // Another leader may have stamped the write, or may still do so.
@@ -118,12 +117,13 @@ impl Replica {
         if self.awaits_copies(cx, head.id) {
             return; // The stamp of a retry would acknowledge it.
         }
-        let stamp = self.sessions.judge(head, || self.log.last().next(), cx.config.planted_bug()).refusal(head.id);
+        let stamp = self.sessions.judge(head, || self.order.last().next(), cx.config.planted_bug()).refusal(head.id);
         self.add_stamp(stamp);
         self.advance(cx);
     }
 
     /// A write that this leader stamped is applied: its room is not promised any more.
+    #[inline]
     pub(crate) fn note_settled(&mut self, cx: &mut Context<'_, impl Io>, value_bytes: u32, stamp: &Stamp) {
         let was_asked = !self.space.inquiries.is_empty() && self.space.inquiries.remove(&stamp.write).is_some();
         if stamp.effect().is_some() && self.promised_bytes > 0 && !was_asked {
@@ -138,8 +138,8 @@ impl Replica {
         cx.shared.promised_bytes -= self.promised_bytes;
         self.promised_bytes = 0;
         self.reset_space();
-        if self.installed && self.leads(cx.me()) {
-            let stamps = self.log.iter_after(self.committed).filter(|(_, stamp)| stamp.effect().is_some());
+        if self.installed && self.view.is_leader() {
+            let stamps = self.order.iter_after(self.order.committed()).filter(|(_, stamp)| stamp.effect().is_some());
             let writes = stamps.filter_map(|(_, stamp)| self.buffer.get(&stamp.write));
             self.promised_bytes = writes.map(|write| u64::from(write.head.value_bytes)).sum();
             cx.shared.promised_bytes += self.promised_bytes;

@@ -8,6 +8,8 @@
 //! `catch_up`, `repair`, `moved` and `cold_keys` each connect the replica to types in their submodules, which own their state
 //! and return decisions.
 
+#![allow(clippy::inline_always, reason = "a write is large, and is moved at each call on its way into the buffer")]
+
 mod acks;
 mod catch_up;
 mod chain;
@@ -21,11 +23,13 @@ pub mod invariants;
 mod journal;
 mod leader;
 mod list;
+mod membership;
 pub mod message;
 mod min_copies;
 mod moved;
 mod node;
 mod objects;
+mod order;
 mod overload;
 mod peer_batch;
 mod probes;

@@ -36,7 +36,7 @@ impl<S: Store> StarNode<S> {
             let replica = &mut self.replicas[usize::from(star.0)];
             // An uncommitted write may be the one that removes an expired object.
             let may_wait =
-                self.store.catalog(*star).has_deadlines() || replica.promised(&self.config) > replica.committed;
+                self.store.catalog(*star).has_deadlines() || replica.promised(&self.config) > replica.order.committed();
             if may_wait && let Some(seq) = replica.last_change_under(&list.prefix) {
                 replica.touch(&mut self.shared);
                 replica.leader_link.ask_for_commits(self.shared.now);
@@ -48,12 +48,14 @@ impl<S: Store> StarNode<S> {
     }
 
     /// Answers the lists that wait for nothing any more.
+    #[inline]
     pub(crate) fn finish_lists<E: Effects<Message>>(&mut self, effects: &mut E) {
         while let Some(list) = self.shared.lists.next_ready() {
             self.answer_list(effects, list);
         }
     }
 
+    #[inline(never)]
     fn answer_list<E: Effects<Message>>(&mut self, effects: &mut E, list: List) {
         let mut refusal = list.stars.iter().find_map(|star| {
             let (replica, cx) = self.parts(star.0.into(), effects);

@@ -392,6 +392,7 @@ pub enum Outcome {
 
 impl Outcome {
     /// Whether the write changes nothing and is not remembered: then nobody needs it for its stamp.
+    #[inline]
     pub fn is_refusal(self) -> bool {
         matches!(self, Self::NoSpace | Self::Forgotten)
     }
@@ -560,6 +561,7 @@ impl Evicted {
 
 impl Stamp {
     /// The version that the write makes, if it changes anything.
+    #[inline]
     pub fn effect(&self) -> Option<Version> {
         match self.outcome {
             Outcome::Written(version) if !self.repeat => Some(version),
@@ -568,6 +570,7 @@ impl Stamp {
     }
 
     /// Whether the write's result is remembered under its request id.
+    #[inline]
     pub fn is_remembered(&self) -> bool {
         !self.repeat && !self.outcome.is_refusal()
     }

@@ -57,7 +57,7 @@ pub(crate) struct Drops {
 impl Replica {
     /// Starts to collect confirmations again, because the view has changed.
     pub(crate) fn restart_drop(&mut self, cx: &mut Context<'_, impl Io>) {
-        self.moved.on_view(&cx.facts(self.star, &self.view, self.committed));
+        self.moved.on_view(&cx.facts(self.star, &self.view, self.order.committed()));
         if !self.serves(cx.me()) {
             cx.store.forget_verification(self.star);
         }
@@ -67,7 +67,8 @@ impl Replica {
     pub(crate) fn copy_state(&self, cx: &mut Context<'_, impl Io>) -> CopyState {
         let relies_on_journal = cx.shared.cluster.as_ref().is_some_and(|cluster| cluster.relies_on_journals());
         let is_imported = !relies_on_journal || cx.store.journal_usage().is_none_or(|journal| journal.counts);
-        let is_complete = self.serves(cx.me()) && cx.lease_valid() && self.installed && self.committed >= self.base;
+        let is_complete =
+            self.serves(cx.me()) && cx.lease_valid() && self.installed && self.order.committed() >= self.base;
         let is_on_disk =
             self.disk.attachment == Attachment::Attached && self.has_synced(cx.config, self.base) && is_imported;
         if is_complete && is_on_disk { verify_copy(cx.store, cx.config, self.star) } else { CopyState::Unsynced }
@@ -101,7 +102,7 @@ impl Replica {
         }
         self.moved.end_removal();
         if cx.config.is_durable && self.disk.attachment == Attachment::Attached {
-            if self.committed == Seq(0) {
+            if self.order.committed() == Seq(0) {
                 // A snapshot may have been taken meanwhile. A replay must not keep the objects that it has.
                 self.journal_reset(cx);
             }
@@ -145,7 +146,7 @@ impl<S: Store> StarNode<S> {
                 replica.moved.restart_grace();
                 continue;
             }
-            if replica.moved.may_drop(&cx.facts(replica.star, &replica.view, replica.committed), policy) {
+            if replica.moved.may_drop(&cx.facts(replica.star, &replica.view, replica.order.committed()), policy) {
                 replica.void_copy(&mut cx);
                 replica.verify(cx.shared);
             }

@@ -130,8 +130,9 @@ impl<S: Store> StarNode<S> {
     pub fn may_advance(&self) -> Vec<(StarId, Epoch)> {
         let hasty = self.config.has_bug(Bug::BaseIgnored);
         let unsynced = self.config.has_bug(JournalBug::ServesBeforeSync);
-        let holds_base =
-            |one: &Replica| one.installed && one.ready >= one.base && one.view.joining.contains(&self.config.me);
+        let holds_base = |one: &Replica| {
+            one.installed && one.order.ready() >= one.base && one.view.joining.contains(&self.config.me)
+        };
         let cluster = self.shared.cluster.as_deref();
         let is_ready = |one: &Replica| one.may_advance(&self.config) && !one.awaits_holders(&self.config, cluster);
         let may = |one: &&Replica| is_ready(one) || (hasty && one.installed) || (unsynced && holds_base(one));
@@ -156,7 +157,9 @@ impl<S: Store> StarNode<S> {
     /// The stars of which this server has noted all that it can, in their epochs: nothing is under way.
     pub fn settled(&self) -> Vec<(StarId, Epoch)> {
         let is_settled = |one: &&Replica| {
-            one.installed && one.committed == one.log.last() && one.followers.has_announced(one.committed)
+            one.installed
+                && one.order.committed() == one.order.last()
+                && one.followers.has_announced(one.order.committed())
         };
         self.replicas.iter().filter(is_settled).map(|one| (one.star, one.epoch())).collect()
     }
@@ -167,6 +170,7 @@ impl<S: Store> StarNode<S> {
         self.replicas.iter().filter_map(|replica| replica.offer(synced)).collect()
     }
 
+    #[inline(never)]
     fn on_control<E: Effects<Message>>(&mut self, effects: &mut E, control: Control) {
         match control {
             Control::Cluster(cluster) => {
@@ -211,6 +215,7 @@ impl<S: Store> StarNode<S> {
         }
     }
 
+    #[inline(never)]
     fn on_peer<E: Effects<Message>>(&mut self, effects: &mut E, from: ServerId, message: Message) {
         match &message.body {
             Body::Batch => return self.on_peer_batch(effects, from, &message.tail),
@@ -303,6 +308,7 @@ impl<S: Store> Requests<Message> for StarNode<S> {
         replica.get(&mut cx, asker, key);
     }
 
+    #[inline]
     fn begin<E: Effects<Message>>(&mut self, effects: &mut E, asker: Asker, write: NewWrite) {
         let (replica, mut cx) = self.parts(write.key.star(self.config.stars).0.into(), effects);
         if let Some(refusal) = replica.refuse_native(&cx, &write.key, write.condition) {
@@ -428,6 +434,7 @@ impl<S: Store> Protocol for StarNode<S> {
 }
 
 /// The key whose object an input is about, if it is one.
+#[inline]
 fn key_of(input: &Input<Message, Control>) -> Option<&Key> {
     match input {
         Input::Message { message: Message { body: Body::Write(head), .. }, .. } => Some(&head.key),

@@ -47,7 +47,14 @@ impl Replica {
     #[inline]
     fn guards<'a>(&'a self, store: &'a impl Store, stars: u16) -> Guards<'a> {
         let Self { guard_changes: changes, dirty, .. } = self;
-        Guards { catalog: store.catalog(self.star), changes, committed: self.committed, dirty, star: self.star, stars }
+        Guards {
+            catalog: store.catalog(self.star),
+            changes,
+            committed: self.order.committed(),
+            dirty,
+            star: self.star,
+            stars,
+        }
     }
 
     /// Returns the response to a native write that its bucket's guard forbids. A restore applies the bucket's rules itself.
@@ -69,16 +76,16 @@ impl Replica {
 
     /// Returns the last stamped write that changes a key, unless it is committed.
     fn latest_write(&self, key: &Key) -> Option<&Buffered> {
-        self.buffer.get(&self.log.get(self.dirty.get(key)?.last)?.write)
+        self.buffer.get(&self.order.get(self.dirty.get(key)?.last)?.write)
     }
 
     /// Returns whether this server leads the star, and would stamp a write of its own at once.
     fn can_delete(&self, cx: &Context<'_, impl Io>) -> bool {
         self.installed
-            && self.leads(cx.me())
+            && self.view.is_leader()
             && self.serves(cx.me())
             && cx.lease_valid()
-            && !self.copy.write_limits.is_reached(self.log.last())
+            && !self.copy.write_limits.is_reached(self.order.last())
     }
 
     /// Starts a delete that no client has asked for. [`Self::advance`] is due.
@@ -99,12 +106,12 @@ impl Replica {
         let was_refused = self.collector.record_shortages(cx.shared.counters.no_space);
         self.collector.review(cx.now, cx.store.catalog(self.star), cx.config.garbage_delay);
         self.check_unknown_readers(cx);
-        let last = self.log.last();
-        if self.can_delete(cx) && last.0 - self.committed.0 < UNCOMMITTED_MAX {
+        let last = self.order.last();
+        if self.can_delete(cx) && last.0 - self.order.committed().0 < UNCOMMITTED_MAX {
             self.expire_due(cx);
             self.collect_chunks(cx, was_refused);
         }
-        if self.log.last() > last {
+        if self.order.last() > last {
             self.advance(cx);
         }
     }

@@ -195,7 +195,7 @@ impl<S: Store> StarNode<S> {
         let now = self.shared.now;
         let Some(cluster) = self.shared.cluster.as_deref().filter(|_| self.config.probes_peers) else { return };
         self.shared.probes.delays.on_tick(now, |one, other| cluster.share_machine(one, other));
-        if !self.shared.probes.on_tick(now, self.shared.counters.committed, self.shared.own_writes > 0) {
+        if !self.shared.probes.on_tick(now, self.shared.counters.committed, self.shared.own.count > 0) {
             return;
         }
         if self.has_under_way(BULK_BYTES_MIN) {

@@ -9,11 +9,12 @@ use star_core::{
     message::ResponseBody,
     protocol::Effects,
     replication::requests::{Asker, NewWrite, Operation, charged_bytes},
-    store::{Hint, Modified, NoSpace, Place, StoredEncoding, prelude::*},
+    store::{Modified, NoSpace, Place, StoredEncoding, prelude::*},
 };
 
 use super::{
     chain::{CHAINS, chain_of, links_of, next_in_chain},
+    cold_keys::retry_after_flush,
     config::Bug,
     context::{Context, Io},
     message::{Body, Message, PassOn, WriteHead, WriteId},
@@ -37,6 +38,7 @@ enum Arrival {
 
 impl Replica {
     /// A client's write: this server is its origin. `modified` replaces the current time.
+    #[inline(always)]
     pub(crate) fn begin(
         &mut self,
         cx: &mut Context<'_, impl Io>,
@@ -60,7 +62,7 @@ impl Replica {
     }
 
     /// Returns why this star takes no write from this server now, if so.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn refuse_write(&self, cx: &Context<'_, impl Io>, write: &NewWrite) -> Option<ResponseBody> {
         if let Some(refusal) = self.refuse_service(cx) {
             // A client reports its last refusal, whichever server that came from.
@@ -73,13 +75,13 @@ impl Replica {
         }
         self.refuse_while_blocked(cx, &write.request_id).or_else(|| {
             // If only the leader refused it, a late copy could be stamped once the order has reached the id.
-            (self.sessions.is_ahead(&write.request_id, self.ready) && !cx.config.has_bug(Bug::FutureIdAccepted))
-                .then(|| self.sessions.refusal(self.star, cx.config.stars, self.committed))
+            (self.sessions.is_ahead(&write.request_id, self.order.ready()) && !cx.config.has_bug(Bug::FutureIdAccepted))
+                .then(|| self.sessions.refusal(self.star, cx.config.stars, self.order.committed()))
         })
     }
 
     /// Places the value of an admitted write, and sends the write out.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn start_write(
         &mut self,
         cx: &mut Context<'_, impl Io>,
@@ -91,7 +93,7 @@ impl Replica {
         let place = match write.operation {
             Operation::Set(encoding) => match place(cx, &write.key, encoding, &write.value, allowance) {
                 Ok(place) => Some(place),
-                Err(refusal) => return cx.reject_write(asker, &write, &refusal),
+                Err(full) => return reject_for_space(cx, asker, &write, full),
             },
             Operation::Delete => None,
         };
@@ -100,7 +102,7 @@ impl Replica {
     }
 
     /// Sends out an admitted write whose value is at `place`. [`Self::advance`] is due.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn originate(
         &mut self,
         cx: &mut Context<'_, impl Io>,
@@ -112,89 +114,72 @@ impl Replica {
     ) {
         let value_bytes = write.value.len() as u32;
         cx.shared.last_write += 1;
-        cx.shared.own_bytes += charged_bytes(value_bytes);
         cx.shared.overload.record_accepted(charged_bytes(value_bytes));
-        cx.shared.own_values += u64::from(write.operation != Operation::Delete);
-        cx.shared.own_writes += 1;
-        let number = cx.shared.last_write;
+        let id = WriteId { origin: cx.me(), number: cx.shared.last_write };
         let mut head = WriteHead {
-            id: WriteId { origin: cx.me(), number },
+            id,
             request_id: write.request_id,
             key: write.key,
             operation: write.operation,
             condition: write.condition,
             value_bytes,
-            behind: WriteHead::behind_for(number - self.oldest_own(cx.me(), number)),
+            behind: WriteHead::behind_for(id.number - self.buffer.add_own(id)),
             modified,
             uses_reserve: allowance == Allowance::Reserve,
             pass_on: PassOn::No,
         };
+        cx.shared.own.add(&head);
         if self.installed {
             self.send_out(cx, &mut head, &write.value);
         }
-        let id = head.id;
-        let epoch = self.view.epoch;
-        let (is_own, said_at, repeats) = (true, cx.now, 0);
-        let received_bytes = value_bytes;
-        let (seq, hint) = (None, Hint::default());
-        let write = Buffered { head, place, received_bytes, seq, hint, epoch, is_own, asker, said_at, repeats };
-        self.buffer.insert(write);
+        self.buffer.insert(Buffered { is_own: true, asker, ..Buffered::new(head, place, self.view.epoch, cx.now) });
         self.on_complete(cx, id);
-    }
-
-    /// The number of this server's oldest unfinished write, once `number` is added to them.
-    fn oldest_own(&mut self, me: ServerId, number: u64) -> u64 {
-        while let Some(&oldest) = self.own.front() {
-            if self.buffer.contains_key(&WriteId { origin: me, number: oldest }) {
-                break;
-            }
-            self.own.pop_front();
-        }
-        self.own.push_back(number);
-        self.own[0]
     }
 
     /// Returns what this server knows of a write that has arrived.
     #[inline]
     fn classify(&mut self, me: ServerId, head: &WriteHead) -> Arrival {
-        let finished_below = self.finished_below.entry(head.id.origin).or_default();
-        *finished_below = (*finished_below).max(head.id.number - head.distance().min(head.id.number));
+        let is_late = self.buffer.is_late_copy(head);
         if let Some(write) = self.buffer.get(&head.id) {
             return if write.is_own { Arrival::Finished } else { Arrival::Buffered };
         }
-        if self.missing.contains_key(&head.id) {
+        if self.buffer.missing_at(&head.id).is_some() {
             return Arrival::Stamped; // Also where an earlier life of this server was the origin.
         }
         // The leader answers a repeated request; to everyone else its write is nothing new.
         let is_finished = head.id.origin == me
-            || head.id.number < *finished_below
-            || (!self.leads(me) && self.sessions.judge(head, || Seq(ClientId::BORN_MAX), None) != Standing::New);
+            || is_late
+            || (!self.view.is_leader() && self.sessions.judge(head, || Seq(ClientId::BORN_MAX), None) != Standing::New);
         if is_finished { Arrival::Finished } else { Arrival::New }
     }
 
     /// Why this server can do nothing for a client of this star now, if so.
+    #[inline]
     pub(crate) fn refuse_service(&self, cx: &Context<'_, impl Io>) -> Option<ResponseBody> {
         let joins = cx.config.has_bug(Bug::JoiningServesReads) && self.view.is_member(cx.me());
-        if !self.serves(cx.me()) && !joins {
-            let (me, star) = (&cx.config.name, self.star);
-            let others = self.view.serving().filter(|member| *member != cx.me());
-            let text = match cx.shared.cluster.as_ref().map(|cluster| cluster.names(others)) {
-                Some(names) if !names.is_empty() => {
-                    format!("server {me} does not serve star {star}: ask one of {names}")
-                }
-                _ if let Some(why) = cx.shared.cluster.as_ref().and_then(|cluster| cluster.why_blocked(&self.view)) => {
-                    format!("star {star} is not served: {why}")
-                }
-                _ => format!("server {me} has no view of star {star} with a serving member; try another server"),
-            };
-            return Some(ResponseBody::error(ErrorCode::NotServing, text));
+        if !self.view.is_serving() && !joins {
+            return Some(self.not_serving_error(cx));
         }
         (!cx.lease_valid()).then(|| no_lease(&cx.config.name))
     }
 
+    #[cold]
+    fn not_serving_error(&self, cx: &Context<'_, impl Io>) -> ResponseBody {
+        let (me, star) = (&cx.config.name, self.star);
+        let others = self.view.serving().filter(|member| *member != cx.me());
+        let text = match cx.shared.cluster.as_ref().map(|cluster| cluster.names(others)) {
+            Some(names) if !names.is_empty() => format!("server {me} does not serve star {star}: ask one of {names}"),
+            _ if let Some(why) = cx.shared.cluster.as_ref().and_then(|cluster| cluster.why_blocked(&self.view)) => {
+                format!("star {star} is not served: {why}")
+            }
+            _ => format!("server {me} has no view of star {star} with a serving member; try another server"),
+        };
+        ResponseBody::error(ErrorCode::NotServing, text)
+    }
+
     /// Returns how the first receiver forwards a large write of this server.
     fn way_of(&self, cx: &mut Context<'_, impl Io>, head: &WriteHead) -> PassOn {
-        if self.peers.len() < 2 || (head.value_bytes as usize) < cx.config.chain_from_bytes {
+        if self.view.peers().len() < 2 || (head.value_bytes as usize) < cx.config.chain_from_bytes {
             PassOn::No
         } else if cx.shared.slow.any() {
             self.chain_without_slow_links(cx, head.id.number)
@@ -227,7 +212,7 @@ impl Replica {
             head.pass_on = self.way_of(cx, head);
             match self.passes_on(cx.me(), head.id, head.pass_on) {
                 Some((next, _)) => self.send_value(cx, &[next], head, value),
-                None => self.send_around(cx, &self.peers, head, value),
+                None => self.send_around(cx, self.view.peers(), head, value),
             }
         } else if leader != cx.me() {
             if cx.shared.slow.any() && cx.shared.slow.is_slow(cx.me(), leader) {
@@ -255,7 +240,7 @@ impl Replica {
         }
         let (me, slow) = (cx.me(), &cx.shared.slow);
         let mut straight = to.to_vec();
-        let mut free = self.peers.clone();
+        let mut free = self.view.peers().to_vec();
         let mut around: Vec<(ServerId, ServerId)> = Vec::new();
         for member in to.iter().copied().filter(|member| slow.is_slow(me, *member)) {
             let helps = |by: &ServerId| !slow.is_slow(me, *by) && !slow.is_slow(*by, member);
@@ -278,7 +263,7 @@ impl Replica {
     /// To whom this server passes on what it gets of a write, and what that one does with it.
     fn passes_on(&self, me: ServerId, id: WriteId, pass_on: PassOn) -> Option<(ServerId, PassOn)> {
         if let PassOn::To(member) = pass_on {
-            return self.peers.contains(&member).then_some((member, PassOn::No));
+            return self.view.peers().contains(&member).then_some((member, PassOn::No));
         }
         let next = next_in_chain(&chain_of(&self.view.members, id.number, pass_on.chain()?), me);
         // At the origin the next is never the origin, for a chain has others in it.
@@ -328,14 +313,12 @@ impl Replica {
         if arrival == Arrival::Buffered {
             return self.receive(cx, id, 0, bytes);
         }
-        let seq = if arrival == Arrival::Stamped { self.missing.get(&id).copied() } else { None };
+        let seq = if arrival == Arrival::Stamped { self.buffer.missing_at(&id) } else { None };
         let is_whole = bytes.len() == head.value_bytes as usize;
         if !self.place_write(cx, head, bytes, seq) {
             return;
         }
-        if seq.is_some() {
-            self.missing.remove(&id);
-        }
+        self.buffer.forget_missing(&id);
         if is_whole {
             self.on_complete(cx, id);
         } else {
@@ -345,7 +328,7 @@ impl Replica {
 
     /// Adds another server's write to the buffer, with its value if `bytes` is all of that. Returns false if there is no space. The write
     /// then stays unknown here, and `retransmit` asks for it again.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn place_write(
         &mut self,
         cx: &mut Context<'_, impl Io>,
@@ -376,26 +359,17 @@ impl Replica {
                 Some(place)
             }
         };
-        self.buffer.insert(Buffered {
-            received_bytes: if is_whole { head.value_bytes } else { 0 },
-            head,
-            place,
-            seq,
-            hint: Hint::default(),
-            epoch: self.view.epoch,
-            is_own: false,
-            asker: None,
-            said_at: cx.now,
-            repeats: 0,
-        });
+        let received_bytes = if is_whole { head.value_bytes } else { 0 };
+        self.buffer.insert(Buffered { received_bytes, seq, ..Buffered::new(head, place, self.view.epoch, cx.now) });
         true
     }
 
     /// There is no room for another server's write. The leader refuses it; at a member with its stamp, writes without one
     /// make room for it, and then `retransmit` asks for it again.
+    #[cold]
     fn no_room_for(&mut self, cx: &mut Context<'_, impl Io>, head: &WriteHead, is_stamped: bool) {
         cx.shared.counters.no_space += 1;
-        if self.installed && self.leads(cx.me()) {
+        if self.installed && self.view.is_leader() {
             self.refuse_unheld(cx, head);
         } else if is_stamped {
             self.record_stall(cx.now);
@@ -438,8 +412,9 @@ impl Replica {
     }
 
     /// All of a write is here. [`Self::advance`] is due.
+    #[inline]
     fn on_complete(&mut self, cx: &mut Context<'_, impl Io>, id: WriteId) {
-        if self.installed && self.leads(cx.me()) {
+        if self.installed && self.view.is_leader() {
             self.stamp(cx, id);
         } else if let Some(index) = cx.store.key_index()
             && let Some(write) = self.buffer.get(&id)
@@ -456,9 +431,7 @@ impl Replica {
             cx.store.discard(place);
         }
         if write.is_own {
-            cx.shared.own_bytes -= charged_bytes(write.head.value_bytes);
-            cx.shared.own_values -= u64::from(write.head.operation != Operation::Delete);
-            cx.shared.own_writes -= 1;
+            cx.shared.own.remove(&write.head);
         }
         if let Some(asker) = write.asker {
             let text = "this server was removed from the star before the write was acknowledged, so the write may or may not \
@@ -468,35 +441,36 @@ impl Replica {
     }
 }
 
+#[inline]
 fn place(
     cx: &mut Context<'_, impl Io>,
     key: &Key,
     encoding: StoredEncoding,
     value: &Bytes,
     allowance: Allowance,
-) -> Result<Place, ResponseBody> {
+) -> Result<Place, NoSpace> {
     // A burst of writes that the leader would refuse must not occupy the reserve meanwhile.
     let placed = if cx.store.keeps_reserve() {
         cx.store.place_value(key, encoding, value)
     } else {
         Err(NoSpace { wanted_bytes: value.len() as u64, free_bytes: 0 })
     };
-    match placed.or_else(|refusal| allowance.place_after(refusal, cx.store, (key, encoding, value.len()), value)) {
-        Ok(place) => Ok(place),
-        Err(_) if let Some(refusal) = crate::cold_keys::retry_after_flush(cx.store, value.len()) => Err(refusal),
-        Err(full) => {
-            cx.shared.counters.no_space += 1;
-            let name = &cx.config.name;
-            let why = if full.free_bytes > full.wanted_bytes && !cx.store.has_free_entry() {
-                format!(
-                    "the store of server {name} has no entries left for new keys. {}",
-                    free_entries_advice(cx.store)
-                )
-            } else {
-                let disk = if cx.store.has_disk_room() { "" } else { ", and so is its journal disk" };
-                format!("the memory of server {name} is full{disk}: {full}. {}", free_memory_advice(cx.store))
-            };
-            Err(ResponseBody::error(ErrorCode::NoSpace, format!("the write was not applied: {why}")))
-        }
-    }
+    placed.or_else(|refusal| allowance.place_after(refusal, cx.store, (key, encoding, value.len()), value))
+}
+
+/// Refuses a write whose value its origin cannot place.
+#[cold]
+fn reject_for_space(cx: &mut Context<'_, impl Io>, asker: Asker, write: &NewWrite, full: NoSpace) {
+    let refusal = retry_after_flush(cx.store, write.value.len()).unwrap_or_else(|| {
+        cx.shared.counters.no_space += 1;
+        let name = &cx.config.name;
+        let why = if full.free_bytes > full.wanted_bytes && !cx.store.has_free_entry() {
+            format!("the store of server {name} has no entries left for new keys. {}", free_entries_advice(cx.store))
+        } else {
+            let disk = if cx.store.has_disk_room() { "" } else { ", and so is its journal disk" };
+            format!("the memory of server {name} is full{disk}: {full}. {}", free_memory_advice(cx.store))
+        };
+        ResponseBody::error(ErrorCode::NoSpace, format!("the write was not applied: {why}"))
+    });
+    cx.reject_write(asker, write, &refusal);
 }

@@ -103,7 +103,7 @@ impl Replica {
         if cx.config.has_bug(ObjectBug::ExpiredByOwnClock) && self.seems_due(cx, &read.key) {
             return cx.answer(read.asker, &ResponseBody::NotFound, &[]);
         }
-        if self.leads(cx.me()) {
+        if self.view.is_leader() {
             match self.expire_if_due(cx, &read.key) {
                 Expiration::NotDue => {}
                 Expiration::Stamped => self.advance(cx),
@@ -135,13 +135,13 @@ impl Replica {
     /// ack. The base covers the acks of earlier epochs.
     pub(crate) fn promised(&self, config: &NodeConfig) -> Seq {
         if !self.installed {
-            self.ready
-        } else if !self.leads(config.me) {
+            self.order.ready()
+        } else if !self.view.is_leader() {
             self.ackable_seq(config).max(self.base)
         } else if config.has_bug(Bug::PromiseForgottenAtTakeover) {
-            self.committed
+            self.order.committed()
         } else {
-            self.committed.max(self.base)
+            self.order.committed().max(self.base)
         }
     }
 
@@ -151,7 +151,7 @@ impl Replica {
         // An expired object must not be returned, although the write that replaces it is uncommitted.
         let may_expire = cx.store.catalog(self.star).has_deadlines()
             && cx.store.header_of(key).and_then(|header| header.trailer?.expires_ms()).is_some();
-        (may_expire || self.promised(cx.config) > self.committed).then_some(last)
+        (may_expire || self.promised(cx.config) > self.order.committed()).then_some(last)
     }
 
     fn wait_for_commit(&mut self, cx: &Context<'_, impl Io>, seq: Seq, read: Read) {
@@ -167,7 +167,7 @@ impl Replica {
 
     /// The last seq here that changes the key, if it is not committed; else what is committed.
     pub(crate) fn last_change(&self, key: &Key) -> Seq {
-        self.dirty.get(key).map_or(self.committed, |dirty| dirty.last)
+        self.dirty.get(key).map_or(self.order.committed(), |dirty| dirty.last)
     }
 
     pub(crate) fn wait(&mut self, seq: Seq, waiter: Waiter) {
@@ -177,7 +177,7 @@ impl Replica {
     /// Serves those who waited for what is committed now.
     pub(crate) fn release_waiters(&mut self, cx: &mut Context<'_, impl Io>) {
         while let Some(entry) = self.reads.waiting.first_entry() {
-            if *entry.key() > self.committed {
+            if *entry.key() > self.order.committed() {
                 break;
             }
             let (seq, waiters) = entry.remove_entry();
@@ -320,7 +320,7 @@ impl Replica {
 
     /// At the leader: another server asks which write to a key is the latest.
     pub(crate) fn on_read(&mut self, cx: &mut Context<'_, impl Io>, from: ServerId, read: u64, key: &Key) {
-        if !self.installed || !self.leads(cx.me()) {
+        if !self.installed || !self.view.is_leader() {
             return; // The asker asks again.
         }
         match cx.store.catalog(self.star).has_deadlines().then(|| fetch_key(cx.store, key, true)) {
@@ -338,7 +338,7 @@ impl Replica {
             Expiration::Postponed => return,
         }
         let seq = self.last_change(key);
-        if seq <= self.committed {
+        if seq <= self.order.committed() {
             self.send(cx, from, Body::ReadAnswer { read, seq });
         } else {
             self.wait(seq, Waiter::Remote { from, read });

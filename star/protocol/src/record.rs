@@ -1,4 +1,4 @@
-//! Encodes and decodes records: the writes in a [batch](super::peer_batch).
+//! Encodes and decodes records: the writes in a [batch](super::peer_batch), and in the journal. So this is also a stored format.
 //!
 //! A record has the leader's stamp, and with a small write also its head and value. A server spends much of its time on records, so
 //! their fields have fixed offsets. An origin sends the same form to the leader, with a stamp that only names the write.
@@ -10,7 +10,7 @@
 //! ```
 
 use star_core::{
-    ids::{ClientId, RequestId, ServerId, Version},
+    ids::{ClientId, RequestId, Seq, ServerId, Version},
     key::KeyRef,
     message::{Condition, to_postcard},
     store::{Modified, StoredEncoding},
@@ -36,7 +36,21 @@ pub(crate) struct Record<'a> {
     pub(crate) write: Option<(WriteHead, &'a [u8])>,
 }
 
-/// Appends a record. The key and the value have at most 65,535 bytes each.
+/// The encoded records of consecutive seqs, each of which has all that its stamp needs.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Records<'a> {
+    pub(crate) after: Seq,
+    pub(crate) last: Seq,
+    pub(crate) bytes: &'a [u8],
+}
+
+/// Returns whether a record can have a write's key and value.
+#[inline]
+pub(crate) fn fits(head: &WriteHead) -> bool {
+    u16::try_from(head.value_bytes).is_ok() && u16::try_from(head.key.len()).is_ok()
+}
+
+/// Appends a record, whose write [`fits`].
 #[inline]
 pub(crate) fn encode(out: &mut Vec<u8>, stamp: &Stamp, write: Option<(&WriteHead, &[u8])>) {
     let flag = |flag: u8, is_set: bool| if is_set { flag } else { 0 };
@@ -89,7 +103,7 @@ pub(crate) fn encode(out: &mut Vec<u8>, stamp: &Stamp, write: Option<(&WriteHead
 }
 
 /// Decodes the first record, and advances past it. Returns `None` at the end, or if the bytes are malformed.
-#[inline]
+#[inline(always)]
 pub(crate) fn decode<'a>(bytes: &mut &'a [u8]) -> Option<Record<'a>> {
     let (fixed, rest) = bytes.split_first_chunk::<STAMP_BYTES>()?;
     let flags = fixed[0];
@@ -128,7 +142,7 @@ pub(crate) fn decode<'a>(bytes: &mut &'a [u8]) -> Option<Record<'a>> {
     let head = WriteHead {
         id,
         request_id,
-        key: KeyRef::new(str::from_utf8(key).ok()?).to_key(),
+        key: KeyRef::from_utf8(key)?.to_key(),
         operation: match flags & OPERATION {
             0 => Operation::Set(StoredEncoding::Raw),
             1 => Operation::Set(StoredEncoding::Json),

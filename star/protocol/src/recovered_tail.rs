@@ -53,22 +53,18 @@ impl Replica {
         let cluster = cx.shared.cluster.as_ref().filter(|_| !cx.config.has_bug(RecoveryBug::TailKeepsVersions));
         let floor = cluster.map_or(Version(0), |cluster| cluster.version_floor_after_loss());
         let mut renumbering = Renumbering { floor, former: BTreeMap::new() };
-        let tail = self.stamps_after(self.committed, self.ready);
+        let tail = self.stamps_after(self.order.committed(), self.order.ready());
         if !tail.iter().filter_map(Stamp::effect).any(|version| version < floor) {
             return renumbering;
         }
-        self.journal_cut(cx, self.committed);
-        for (seq, former) in (self.committed.0 + 1..).map(Seq).zip(tail) {
+        self.journal_cut(cx, self.order.committed());
+        for (seq, former) in (self.order.committed().0 + 1..).map(Seq).zip(tail) {
             if let (Some(version), Some(write)) = (former.effect(), self.buffer.get(&former.write)) {
                 renumbering.former.insert(write.head.key.clone(), version);
             }
-            let stamp = renumbering.stamp(seq, former);
-            if let Some(logged) = self.log.get_mut(seq) {
-                *logged = stamp;
-            }
-            self.ready = seq;
-            self.journal_ready(cx, &stamp);
+            self.order.replace(seq, renumbering.stamp(seq, former));
         }
+        self.journal_ready(cx, self.order.committed(), None);
         renumbering
     }
 }

@@ -48,7 +48,7 @@ impl Replica {
 
     /// Adds the writes that are ready, but not known to be committed.
     pub(crate) fn add_tail(&self, store: &impl Store, salvaged: &mut SalvagedEntries) {
-        for (seq, stamp) in self.log.iter_after(self.committed).take_while(|(seq, _)| *seq <= self.ready) {
+        for (seq, stamp) in self.order.iter_ready() {
             let write = self.buffer.get(&stamp.write).filter(|_| stamp.is_remembered());
             let place = write.and_then(|write| write.place);
             let reference = place.and_then(|place| store.placed_reference(place));
@@ -57,7 +57,7 @@ impl Replica {
             let head = write.map(|write| write.head.clone());
             salvaged.insert(seq, self.disk.tally.order, SalvagedEntry { stamp: *stamp, head, value, reference });
         }
-        salvaged.commit(self.disk.tally.order, self.committed);
+        salvaged.commit(self.disk.tally.order, self.order.committed());
     }
 
     /// Fetches and applies salvaged entries while the star has no members, and no server has a copy to resume from.
@@ -74,7 +74,7 @@ impl Replica {
         };
         self.ensure_log_repair(cx.store);
         let Some(repair) = &mut self.disk.log_repair else { return };
-        let facts = cx.facts(self.star, &self.view, self.committed);
+        let facts = cx.facts(self.star, &self.view, self.order.committed());
         let requests = repair.requests(&facts, &cluster);
         let pieces = repair.snapshots.pieces(&facts, &cluster);
         requests.into_iter().for_each(|(to, request)| self.send(cx, to, request));
@@ -146,12 +146,12 @@ impl Replica {
         }
         let log = self.log_end();
         let Some(repair) = &mut self.disk.log_repair else { return };
-        let facts = cx.facts(self.star, &self.view, self.committed);
+        let facts = cx.facts(self.star, &self.view, self.order.committed());
         let Some((from, path)) = repair.path(&facts, log, self.disk.journaled.taken_over, goal) else { return };
         self.detach(cx);
         self.commit_to(cx, from);
         self.forget_tail(cx, |_| true);
-        if self.committed == Seq(0) {
+        if self.order.committed() == Seq(0) {
             self.forget_objects(cx);
         }
         self.redo_salvaged(cx, path, goal);
@@ -192,7 +192,7 @@ impl Replica {
                 break;
             }
             if is_committed {
-                self.commit_to(cx, self.ready);
+                self.commit_to(cx, self.order.ready());
             }
         }
         self.disk.tally.order = goal.epoch;
@@ -212,7 +212,7 @@ impl Replica {
     pub(crate) fn apply_readable_salvaged(&mut self, cx: &mut Context<'_, impl Io>, renumbering: &Renumbering) {
         let Some(repair) = self.disk.log_repair.take() else { return };
         let mut lossy = LossyRepair::default();
-        let writes = repair.readable_writes(self.committed, self.view.history());
+        let writes = repair.readable_writes(self.order.committed(), self.view.history());
         if !writes.is_empty() {
             self.detach(cx);
         }
@@ -222,10 +222,11 @@ impl Replica {
             lossy.apply_write(cx.store, seq, entry, stamp);
         }
         let snapshots = repair.snapshots.decode(Some(cx.shared.cluster_mark), &self.view, cx.config.stars);
-        let later: Vec<_> = snapshots.iter().filter(|one| one.may_be_after(self.committed, &self.view)).collect();
+        let later: Vec<_> =
+            snapshots.iter().filter(|one| one.may_be_after(self.order.committed(), &self.view)).collect();
         if !later.is_empty() {
             self.detach(cx);
-            lossy.apply_snapshots(cx.store, self.star, &self.view, self.committed, &later, renumbering);
+            lossy.apply_snapshots(cx.store, self.star, &self.view, self.order.committed(), &later, renumbering);
         }
         self.version_floor = self.version_floor.max(lossy.version_floor);
         cx.shared.counters.no_space += lossy.refused;
@@ -234,7 +235,7 @@ impl Replica {
     /// Starts the repair of a damaged value, if none is running. Returns the error for its readers once no copy can be found.
     pub(crate) fn repair_value(&mut self, cx: &mut Context<'_, impl Io>, key: &Key) -> Option<ResponseBody> {
         let summary = cx.store.summary(key)?;
-        let facts = cx.facts(self.star, &self.view, self.committed);
+        let facts = cx.facts(self.star, &self.view, self.order.committed());
         // A server has no list of peers until it has registered.
         let cluster = facts.shared.cluster.as_deref()?;
         let Some(Next::Ask(to, request)) = self.disk.value_repairs.start(&facts, cluster, key, summary) else {

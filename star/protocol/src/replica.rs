@@ -2,16 +2,15 @@
 
 mod parts;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use star_core::{
     View,
-    collections::Map,
     ids::{Epoch, Seq, ServerId, StarId, Version},
     protocol::Effects,
     replication::{
-        dirty_keys::DirtyKeys, early_messages::EarlyMessages, graceful_leave::GracefulLeave, log::Log, requests::Asker,
+        dirty_keys::DirtyKeys, early_messages::EarlyMessages, graceful_leave::GracefulLeave, requests::Asker,
         retransmit::RetransmitTimer,
     },
     store::{Hint, Place, Store},
@@ -26,10 +25,12 @@ use super::{
     config::Bug,
     context::{Context, Io, Shared},
     invariants::Watermarks,
-    message::{Body, Message, Stamp, WriteHead, WriteId},
+    membership::Membership,
+    message::{Body, Message, WriteHead},
     min_copies::CopyShortage,
     moved::DropProgress,
     objects::{Collector, GuardChanges, WriteClock},
+    order::Order,
     peer_batch::sections,
     read::Read,
     retransmit::Obstacle,
@@ -43,21 +44,13 @@ use super::{
 pub struct Replica {
     pub(crate) star: StarId,
     /// The view that this server acts on. Its epoch only grows.
-    pub(crate) view: View,
-    /// The other members, if this server is one: who is sent what this server says to all.
-    pub(crate) peers: Vec<ServerId>,
+    pub(crate) view: Membership,
     /// Whether this server has taken over the order of this view: nothing is stamped, acked or counted before.
     pub(crate) installed: bool,
     /// Whether the view has fewer holders than a write needs.
     pub(crate) copy_shortage: CopyShortage,
 
-    /// The stamps in `(committed, last]`, without a gap.
-    pub(crate) log: Log<Stamp>,
-    /// This server holds every stamp and every value up to here, and has marked their keys dirty.
-    /// `committed <= ready <= log.last()`.
-    pub(crate) ready: Seq,
-    /// Every member has every write up to here; they are applied here. Never falls.
-    pub(crate) committed: Seq,
+    pub(crate) order: Order,
     pub(crate) watermarks: Watermarks,
     pub(crate) followers: Followers,
     pub(crate) leader_link: LeaderLink,
@@ -66,12 +59,6 @@ pub struct Replica {
 
     /// Writes that are not committed here, with and without a stamp.
     pub(crate) buffer: UncommittedWrites,
-    /// Stamps whose write is not here yet.
-    pub(crate) missing: Map<WriteId, Seq>,
-    /// The numbers of this server's own writes of this star that may be unfinished, in order.
-    pub(crate) own: VecDeque<u64>,
-    /// By origin: the number below which all of its writes of this star are finished.
-    pub(crate) finished_below: BTreeMap<ServerId, u64>,
     /// The keys with a seq in `(committed, ready]` that changes them. The store's dirty marks are the same set.
     pub(crate) dirty: DirtyKeys,
     /// The highest version that a deleted key of this star ever had: a key that comes back goes on from here.
@@ -122,6 +109,24 @@ pub(crate) struct Buffered {
 }
 
 impl Buffered {
+    /// Returns a complete write of another server, without a stamp.
+    #[inline(always)]
+    pub(crate) fn new(head: WriteHead, place: Option<Place>, epoch: Epoch, now: Time) -> Self {
+        Self {
+            received_bytes: head.value_bytes,
+            head,
+            place,
+            seq: None,
+            hint: Hint::default(),
+            epoch,
+            is_own: false,
+            asker: None,
+            said_at: now,
+            repeats: 0,
+        }
+    }
+
+    #[inline]
     pub(crate) fn is_complete(&self) -> bool {
         self.received_bytes == self.head.value_bytes
     }
@@ -151,10 +156,11 @@ impl Replica {
     }
 
     pub(crate) fn new(star: StarId) -> Self {
-        Self { star, view: View { star, ..View::default() }, ..Self::default() }
+        Self { star, view: Membership::none(star), ..Self::default() }
     }
 
     /// Has the end of this turn look at this star.
+    #[inline]
     pub(crate) fn touch(&mut self, shared: &mut Shared) {
         if !std::mem::replace(&mut self.is_touched, true) {
             shared.touched.push(self.star);
@@ -164,10 +170,6 @@ impl Replica {
     /// The epoch this server acts in.
     pub fn epoch(&self) -> Epoch {
         self.view.epoch
-    }
-
-    pub(crate) fn leads(&self, me: ServerId) -> bool {
-        self.view.leader == me && self.view.is_member(me)
     }
 
     /// Whether this server may answer reads of this star while its lease lasts: it has every committed write.
@@ -298,7 +300,7 @@ impl Replica {
     }
 
     pub(crate) fn broadcast(&self, cx: &mut Context<'_, impl Io>, body: Body) {
-        cx.effects.broadcast(&self.peers, &self.message(body));
+        cx.effects.broadcast(self.view.peers(), &self.message(body));
     }
 
     pub(crate) fn message(&self, body: Body) -> Message {
@@ -308,12 +310,12 @@ impl Replica {
     /// Whether nothing is unfinished here.
     pub(crate) fn is_idle(&self) -> bool {
         self.buffer.is_empty()
-            && self.committed == self.log.last()
+            && self.order.committed() == self.order.last()
             && self.reads.waiting.is_empty()
             && self.reads.asked.is_empty()
             && self.reads.disk.is_idle()
             && self.reads.postponed.is_empty()
-            && (self.installed || !self.view.exists() || self.peers.is_empty())
+            && (self.installed || !self.view.exists() || self.view.peers().is_empty())
     }
 
     /// Some time has passed.

@@ -13,7 +13,7 @@ use super::{
     journal::JournalBug,
     message::{Outcome, Stamp, WriteId},
     peer_batch::{Kind, Section},
-    record::{self, Record},
+    record::{self, Record, Records},
     replica::{Buffered, Replica},
 };
 
@@ -24,7 +24,7 @@ impl Replica {
 
     /// Adds what this turn has for the shard's other members to the batches.
     pub(crate) fn add_to_batches(&mut self, cx: &mut Context<'_, impl Io>) {
-        if !self.installed || self.peers.is_empty() {
+        if !self.installed || self.view.peers().is_empty() {
             return;
         }
         if self.view.leader != cx.me() {
@@ -33,23 +33,24 @@ impl Replica {
         let commit = self.commit_to_announce(cx);
         let section = self.section(Kind::Commit(commit));
         if let Some(urgent) = self.followers.announce(commit) {
-            cx.shared.peer_batches.to(&self.peers).add_notice(section, urgent);
+            cx.shared.peer_batches.to(self.view.peers()).add_notice(section, urgent);
         }
-        let sent = self.followers.advance_sent(self.log.last());
-        if sent < self.log.last() {
-            self.add_order(cx, &self.peers, sent);
+        let sent = self.followers.advance_sent(self.order.last());
+        if sent < self.order.last() {
+            self.add_order(cx, self.view.peers(), sent);
         }
     }
 
     fn commit_to_announce(&self, cx: &Context<'_, impl Io>) -> Commit {
-        let seq = if cx.config.has_bug(Bug::UncommittedAnnounced) { self.ready } else { self.committed };
+        let seq =
+            if cx.config.has_bug(Bug::UncommittedAnnounced) { self.order.ready() } else { self.order.committed() };
         let cluster = cx.shared.cluster.as_deref();
         Commit { seq, holders_have_base: !self.view.joining.is_empty() && self.holders_have_base(cx.config, cluster) }
     }
 
     /// At the leader: adds the records after a seq, up to the last one that all followers were sent.
     pub(crate) fn add_order(&self, cx: &mut Context<'_, impl Io>, to: &[ServerId], after: Seq) {
-        let after = after.max(self.committed);
+        let after = after.max(self.order.committed());
         let count = self.followers.sent().0.saturating_sub(after.0) as usize;
         let encode = |out: &mut Vec<u8>, (_, stamp): (Seq, &Stamp)| {
             let is_small = |write: &&Buffered| cx.config.is_small(&write.head) && stamp.is_remembered();
@@ -57,8 +58,8 @@ impl Replica {
             record::encode(out, stamp, write.map(|write| (&write.head, write.value(cx.store))));
         };
         let section = self.section(Kind::Order { first: after.next() });
-        let stamps = self.log.iter_after(after).take(count);
-        cx.shared.peer_batches.to(to).add_records(section, self.log.len(), stamps, encode);
+        let stamps = self.order.iter_after(after).take(count);
+        cx.shared.peer_batches.to(to).add_records(section, self.order.len(), stamps, encode);
     }
 
     /// At the leader: repeats the last commit for one follower.
@@ -69,12 +70,15 @@ impl Replica {
 
     fn send_to_leader(&mut self, cx: &mut Context<'_, impl Io>) {
         let leader = self.view.leader;
-        if self.leader_link.fetched_up_to.take_if(|seq| *seq <= self.ready).is_some() {
+        if self.leader_link.fetched_up_to.take_if(|seq| *seq <= self.order.ready()).is_some() {
             self.fetch_missing(cx);
         }
         if let Some(wants_commits) = self.leader_link.take_ack(cx.now, !self.reads.waiting.is_empty()) {
-            let seq =
-                if cx.config.has_bug(JournalBug::AckBeforeSync) { self.ready } else { self.ackable_seq(cx.config) };
+            let seq = if cx.config.has_bug(JournalBug::AckBeforeSync) {
+                self.order.ready()
+            } else {
+                self.ackable_seq(cx.config)
+            };
             let section = self.section(Kind::Ack { seq, wants_commits });
             cx.shared.peer_batches.to(&[leader]).add_notice(section, [leader].into_iter());
         }
@@ -109,9 +113,9 @@ impl Replica {
         if !counts_anyway && !self.listens_to(cx, from, section.epoch) {
             return;
         }
-        let follows = (from == self.view.leader || counts_anyway) && !self.peers.is_empty();
+        let follows = (from == self.view.leader || counts_anyway) && !self.view.peers().is_empty();
         match section.kind {
-            Kind::Forward if self.leads(cx.me()) => self.on_forwarded(cx, from, records),
+            Kind::Forward if self.view.is_leader() => self.on_forwarded(cx, from, records),
             Kind::Ack { seq, wants_commits } => self.followers.record_ack(from, seq, Some(wants_commits)),
             Kind::Order { first } if follows => self.on_order(cx, first, records),
             Kind::Commit(commit) if follows && self.installed => {
@@ -134,44 +138,54 @@ impl Replica {
     /// Appends the leader's records to the log. A batch on a lap may be overtaken, so those after a gap wait.
     fn on_order(&mut self, cx: &mut Context<'_, impl Io>, mut first: Seq, records: &[u8]) {
         if cx.config.has_bug(Bug::GapInOrderIgnored) {
-            first = first.min(self.log.last().next());
+            first = first.min(self.order.last().next());
         }
-        if !self.installed || first > self.log.last().next() {
+        if !self.installed || first > self.order.last().next() {
             return self.leader_link.keep_ahead(first, records);
         }
-        self.append_records(cx, first, records);
+        let received = self.append_records(cx, first, records);
         self.append_kept_records(cx);
+        self.advance_ready(cx, received);
     }
 
     /// Appends the records that have waited for the log to reach them.
     pub(crate) fn append_kept_records(&mut self, cx: &mut Context<'_, impl Io>) {
-        while let Some((first, records)) = self.leader_link.take_ahead(self.log.last()) {
+        while let Some((first, records)) = self.leader_link.take_ahead(self.order.last()) {
             self.append_records(cx, first, &records);
         }
     }
 
-    fn append_records(&mut self, cx: &mut Context<'_, impl Io>, first: Seq, mut records: &[u8]) {
-        let mut seq = first;
-        while let Some(Record { stamp, write }) = record::decode(&mut records) {
-            let is_new = seq > self.log.last();
+    /// Appends the records that are new. Returns them all if the journal can take them as they are.
+    fn append_records<'r>(
+        &mut self,
+        cx: &mut Context<'_, impl Io>,
+        first: Seq,
+        bytes: &'r [u8],
+    ) -> Option<Records<'r>> {
+        let (mut seq, mut rest, mut is_complete) = (first, bytes, true);
+        while let Some(Record { stamp, write }) = record::decode(&mut rest) {
+            is_complete &= write.is_some() == stamp.is_remembered();
+            let is_new = seq > self.order.last();
             match write {
-                Some((head, value)) if is_new && self.missing.is_empty() && !self.buffer.contains_key(&head.id) => {
-                    self.log.push(stamp);
+                Some((head, value)) if is_new && !self.buffer.has_missing() && !self.buffer.contains_key(&head.id) => {
+                    self.order.push(stamp);
                     if !self.place_write(cx, head, value, Some(seq)) {
-                        self.missing.insert(stamp.write, seq);
+                        self.buffer.add_stamp(stamp.write, seq);
                     }
                 }
                 _ => {
                     if is_new {
                         self.add_stamp(stamp);
                     }
-                    if let Some((head, value)) = write.filter(|_| seq > self.ready && !self.is_held(&stamp)) {
+                    if let Some((head, value)) = write.filter(|_| seq > self.order.ready() && !self.is_held(&stamp)) {
                         self.take_write(cx, head, value);
                     }
                 }
             }
             seq = seq.next();
         }
+        let (after, last) = (Seq(first.0.checked_sub(1)?), Seq(seq.0 - 1));
+        (is_complete && rest.is_empty()).then_some(Records { after, last, bytes })
     }
 
     /// At the leader: returns whether every holder has the base of this epoch on disk.
@@ -188,7 +202,7 @@ impl Replica {
     pub(crate) fn awaits_holders(&self, config: &NodeConfig, cluster: Option<&ClusterState>) -> bool {
         if self.view.joining.is_empty() || config.has_bug(JournalBug::PromotedBeforeHoldersSync) {
             false
-        } else if self.leads(config.me) {
+        } else if self.view.is_leader() {
             !self.holders_have_base(config, cluster)
         } else {
             config.is_durable && self.view.joining.contains(&config.me) && !self.leader_link.holders_have_base

@@ -62,7 +62,7 @@ impl Replica {
             self.forget_tail(cx, |_| true);
         }
         // This server may never have held any of the star.
-        if (self.disk.journaled.taken_over, self.ready, self.copy.learner.goal()) == (Epoch(0), Seq(0), Seq(0))
+        if (self.disk.journaled.taken_over, self.order.ready(), self.copy.learner.goal()) == (Epoch(0), Seq(0), Seq(0))
             && !is_damaged
         {
             return;
@@ -72,8 +72,8 @@ impl Replica {
         let founded = self.view.founded;
         // The star cannot resume from a copy that was never completed. From a mixed one it can, with a possible loss.
         let is_mixed = self.is_mixed() && !is_damaged && !cx.config.has_bug(Bug::MixedCopyNotOffered);
-        let whole = self.ready >= self.copy.learner.goal() && !is_mixed;
-        let ready = if is_mixed { self.last_kept() } else { self.ready };
+        let whole = self.order.ready() >= self.copy.learner.goal() && !is_mixed;
+        let ready = if is_mixed { self.last_kept() } else { self.order.ready() };
         let base = ready;
         let committed = ready;
         let life = Incarnation(0);
@@ -91,7 +91,7 @@ impl Replica {
 
     /// Lowers a record of the journal's contents to the committed seq, after the writes beyond it were discarded.
     pub(crate) fn record_truncation(&mut self) {
-        let committed = self.committed;
+        let committed = self.order.committed();
         let RecordedProgress { record, is_from_journal, .. } = &mut self.disk.recorded;
         if let Some(record) = record.as_mut().filter(|record| *is_from_journal && record.committed > committed) {
             record.base = committed;
@@ -164,7 +164,7 @@ impl Replica {
             let is_same_history = record.cluster == cx.shared.cluster_mark && record.founded == view.founded;
             let is_unknown = !record.is_exact() && record.founded == Epoch(0);
             // The journal may still have writes that the offering incarnation had truncated.
-            let least = if self.disk.recorded.is_from_journal { self.committed } else { record.committed };
+            let least = if self.disk.recorded.is_from_journal { self.order.committed() } else { record.committed };
             let has_advanced = self.disk.log_repair.as_ref().is_some_and(|repair| repair.has_advanced);
             let has = |seq: Seq| (least..=record.committed).contains(&seq) || (has_advanced && seq <= record.committed);
             let has = |seq: Seq| has(seq) && (seq <= self.last_kept() || !self.disk.recorded.is_from_journal);
@@ -199,7 +199,7 @@ impl Replica {
         }
         let mut renumbering = Renumbering::default();
         if self.disk.recorded.is_from_journal {
-            record.committed = view.resumed.map_or(record.committed, |from| from.seq.max(self.committed));
+            record.committed = view.resumed.map_or(record.committed, |from| from.seq.max(self.order.committed()));
             self.discard_after(cx, record.committed);
             renumbering = self.renumber_recovered_tail(cx);
         }
@@ -211,7 +211,7 @@ impl Replica {
             cx.shared.counters.resumed += 1;
             return;
         }
-        let is_of_history = self.disk.journaled.taken_over >= self.view.history() || self.committed == Seq(0);
+        let is_of_history = self.disk.journaled.taken_over >= self.view.history() || self.order.committed() == Seq(0);
         if self.disk.recorded.is_from_journal && is_of_history {
             self.apply_readable_salvaged(cx, &renumbering);
             record.version_floor = record.version_floor.max(self.version_floor);
@@ -323,8 +323,9 @@ impl Replica {
     }
 
     /// Records progress as soon as the store has every write up to the base. A direct reader of the store may see the very next write.
+    #[inline]
     pub(crate) fn record_if_complete(&mut self, cx: &mut Context<'_, impl Io>) {
-        if !self.disk.recorded.is_complete && self.committed >= self.base {
+        if !self.disk.recorded.is_complete && self.order.committed() >= self.base {
             self.record_progress(cx);
         }
     }
@@ -336,23 +337,23 @@ impl Replica {
         }
         if !self.disk.recorded.is_complete {
             let is_holder = self.view.holders().any(|holder| holder == cx.me());
-            self.disk.recorded.is_complete = is_holder && self.committed >= self.base;
+            self.disk.recorded.is_complete = is_holder && self.order.committed() >= self.base;
         }
         let whole = self.disk.recorded.is_complete;
         let epoch = self.view.epoch;
         let founded = self.view.founded;
         let cluster = cx.shared.cluster_mark;
-        let before = std::mem::replace(&mut self.disk.recorded.last_turn, (epoch, self.ready));
+        let before = std::mem::replace(&mut self.disk.recorded.last_turn, (epoch, self.order.ready()));
         let is_late = cx.config.has_bug(Bug::ReadyNotedLate) && before.0 == epoch;
-        let ready = if is_late { before.1 } else { self.ready };
+        let ready = if is_late { before.1 } else { self.order.ready() };
         let is_same = |record: &&mut Note| {
             record.epoch == epoch && record.founded == founded && record.cluster == cluster && record.whole == whole
         };
         if let Some(record) = self.disk.recorded.record.as_mut().filter(is_same) {
-            if (record.ready, record.committed) != (ready, self.committed) {
+            if (record.ready, record.committed) != (ready, self.order.committed()) {
                 record.ready = ready;
-                record.committed = self.committed;
-                cx.store.note_progress(self.star, ready, self.committed);
+                record.committed = self.order.committed();
+                cx.store.note_progress(self.star, ready, self.order.committed());
             }
             return;
         }
@@ -362,7 +363,7 @@ impl Replica {
         let version_floor = self.version_floor;
         let life = cx.config.incarnation;
         let base = self.base;
-        let committed = self.committed;
+        let committed = self.order.committed();
         let record = Note { cluster, life, founded, epoch, base, ready, committed, version_floor, whole };
         cx.store.note(self.star, &record);
         self.disk.recorded.record = Some(record);
@@ -370,6 +371,7 @@ impl Replica {
     }
 
     /// Records the version floor before a write is applied.
+    #[inline]
     pub(crate) fn record_version_floor(&mut self, cx: &mut Context<'_, impl Io>) {
         if let Some(record) = &mut self.disk.recorded.record
             && record.version_floor < self.version_floor

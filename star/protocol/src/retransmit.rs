@@ -57,12 +57,16 @@ pub(crate) struct Obstacle {
 }
 
 impl Replica {
-    fn obstacle(&self, me: ServerId) -> Obstacle {
-        let lacks = self.log.get(self.ready.next()).map(|stamp| {
+    fn obstacle(&self) -> Obstacle {
+        let lacks = self.order.next_unready().map(|stamp| {
             let received_bytes = self.buffer.get(&stamp.write).map_or(0, |write| write.received_bytes);
-            (self.ready, received_bytes)
+            (self.order.ready(), received_bytes)
         });
-        Obstacle { committed: self.committed, lacks, ready: (!self.leads(me)).then_some(self.ready) }
+        Obstacle {
+            committed: self.order.committed(),
+            lacks,
+            ready: (!self.view.is_leader()).then_some(self.order.ready()),
+        }
     }
 
     /// Says again what may have been lost, if nothing has moved for long enough.
@@ -71,7 +75,7 @@ impl Replica {
             return;
         }
         self.retransmit_own(cx);
-        let obstacle = self.obstacle(cx.me());
+        let obstacle = self.obstacle();
         let is_idle = self.is_idle() && !self.awaits_holders(cx.config, cx.shared.cluster.as_deref());
         if !self.progress.is_stuck(cx.now, cx.config.repair_after, is_idle, obstacle) {
             return;
@@ -80,8 +84,8 @@ impl Replica {
         if !self.installed {
             return self.report(cx);
         }
-        if self.leads(cx.me()) {
-            let behind = self.followers.acks().filter(|(_, acked)| *acked < self.ready);
+        if self.view.is_leader() {
+            let behind = self.followers.acks().filter(|(_, acked)| *acked < self.order.ready());
             behind.for_each(|(follower, _)| self.poll(cx, follower));
             self.stamp_waiting(cx);
         } else {
@@ -99,9 +103,8 @@ impl Replica {
         if !self.installed || leader == me || cx.config.has_bug(Bug::OwnWritesNotResent) {
             return;
         }
-        let unstamped = |id: &WriteId| self.buffer.get(id).is_some_and(|write| write.seq.is_none());
-        let own = self.own.iter().map(|number| WriteId { origin: me, number: *number }).filter(unstamped);
-        let own: Vec<WriteId> = own.take(WRITES_AT_A_TIME).collect();
+        let unstamped = self.buffer.own(me).filter(|write| write.seq.is_none());
+        let own: Vec<WriteId> = unstamped.map(|write| write.head.id).take(WRITES_AT_A_TIME).collect();
         for id in own {
             let Some(write) = self.buffer.get_mut(&id) else { continue };
             let timeout = retransmit_timeout(cx.config.repair_after, write.repeats, write.head.value_bytes);
@@ -115,7 +118,7 @@ impl Replica {
 
     /// The link to a server is new: what was sent before may be lost.
     pub(crate) fn on_link_up(&mut self, cx: &mut Context<'_, impl Io>, peer: ServerId) {
-        if !self.peers.contains(&peer) || !self.view.is_member(cx.me()) {
+        if !self.view.peers().contains(&peer) || !self.view.is_member(cx.me()) {
             return;
         }
         if !self.installed {
@@ -124,7 +127,7 @@ impl Replica {
             }
             return;
         }
-        if self.leads(cx.me()) {
+        if self.view.is_leader() {
             self.poll(cx, peer);
         } else if peer == self.view.leader {
             self.greet_leader(cx);
@@ -133,13 +136,16 @@ impl Replica {
     }
 
     fn greet_leader(&self, cx: &mut Context<'_, impl Io>) {
-        let acked =
-            if cx.config.has_bug(JournalBug::GreetingBeforeSync) { self.ready } else { self.ackable_seq(cx.config) };
+        let acked = if cx.config.has_bug(JournalBug::GreetingBeforeSync) {
+            self.order.ready()
+        } else {
+            self.ackable_seq(cx.config)
+        };
         self.send(cx, self.view.leader, Body::Hello { acked });
     }
 
     pub(crate) fn on_hello(&mut self, cx: &mut Context<'_, impl Io>, from: ServerId, acked: Seq) {
-        if self.installed && self.leads(cx.me()) {
+        if self.installed && self.view.is_leader() {
             self.followers.record_ack(from, acked, None);
             self.advance(cx);
             self.poll(cx, from);
@@ -155,14 +161,14 @@ impl Replica {
     pub(crate) fn on_poll(&mut self, cx: &mut Context<'_, impl Io>, sent: Seq) {
         // A member that has not installed the view repeats its report by itself.
         self.leader_link.is_ack_due = true;
-        let after = self.log.last();
+        let after = self.order.last();
         if self.installed && after < sent && self.leader_link.try_request(cx.now, after, cx.config.repair_after) {
             self.send(cx, self.view.leader, Body::Resend { after });
         }
     }
 
     pub(crate) fn on_resend(&self, cx: &mut Context<'_, impl Io>, from: ServerId, after: Seq) {
-        if self.installed && self.leads(cx.me()) {
+        if self.installed && self.view.is_leader() {
             cx.shared.counters.sent_again += self.followers.sent().0.saturating_sub(after.0);
             self.add_order(cx, &[from], after);
         }
@@ -170,10 +176,10 @@ impl Replica {
 
     /// Asks the leader for the values of stamps that wait for them. If there are many, the next request follows when these have come.
     pub(crate) fn fetch_missing(&mut self, cx: &mut Context<'_, impl Io>) {
-        let missing = self.log.iter_after(self.ready).filter(|(_, stamp)| !self.is_held(stamp));
+        let missing = self.order.iter_after(self.order.ready()).filter(|(_, stamp)| !self.is_held(stamp));
         let (seqs, writes): (Vec<Seq>, Vec<WriteId>) =
             missing.map(|(seq, stamp)| (seq, stamp.write)).take(WRITES_AT_A_TIME).unzip();
-        if !writes.is_empty() && !self.leads(cx.me()) {
+        if !writes.is_empty() && !self.view.is_leader() {
             self.leader_link.fetched_up_to = seqs.get(WRITES_AT_A_TIME - 1).copied();
             cx.shared.counters.fetches += 1;
             self.send(cx, self.view.leader, Body::Fetch { writes });
@@ -182,7 +188,7 @@ impl Replica {
 
     /// Asks the origins of writes that have been here long without a stamp whether they are still under way.
     fn ask_under_way(&self, cx: &mut Context<'_, impl Io>) {
-        for peer in &self.peers {
+        for peer in self.view.peers() {
             let mut writes =
                 self.buffer.ids_where(|write| write.head.id.origin == *peer && write.seq.is_none() && !write.is_own);
             writes.truncate(WRITES_AT_A_TIME);

@@ -159,7 +159,7 @@ impl Source {
 pub fn with_logged_writes(mut node: StarNode<MemoryStore>) -> MemoryStore {
     node.each_replica(&mut crate::journal::NoEffects, |replica, cx| {
         if replica.disk.log_repair.is_none() {
-            replica.commit_to(cx, replica.ready);
+            replica.commit_to(cx, replica.order.ready());
         }
     });
     node.into_store()
@@ -185,7 +185,7 @@ fn is_chunk(key: &Key) -> bool {
 }
 
 fn is_complete(replica: &Replica) -> bool {
-    replica.ready >= replica.copy.learner.goal()
+    replica.order.ready() >= replica.copy.learner.goal()
 }
 
 impl<'a> Merged<'a> {
@@ -211,7 +211,7 @@ impl<'a> Merged<'a> {
         let histories: Vec<&View> = (0..stars)
             .map(StarId)
             .filter_map(|star| {
-                let replayed = sources.iter().map(|source| &source.replica(star).view);
+                let replayed = sources.iter().map(|source| source.replica(star).view());
                 replayed.chain(views.get(&star).map(|(_, view)| *view)).max_by_key(|view| view.history())
             })
             .collect();
@@ -238,19 +238,19 @@ impl<'a> Merged<'a> {
     /// Returns the source whose committed objects of a star are the best start.
     fn best_prefix(&self, history: &View) -> Option<usize> {
         let replicas = self.sources.iter().map(|source| source.replica(history.star)).enumerate();
-        let has_data = |replica: &Replica| replica.committed.max(replica.copy.learner.goal()) > Seq(0);
+        let has_data = |replica: &Replica| replica.order.committed().max(replica.copy.learner.goal()) > Seq(0);
         // If a copy lacks keys, an intact one is better, provided that its log has the writes that the other has committed.
         let lacks_keys = |source: &Source| source.unreadable.contains(&history.star);
         let damaged = self.sources.iter().filter(|source| lacks_keys(source));
-        let needed = damaged.map(|source| source.replica(history.star).committed).max();
+        let needed = damaged.map(|source| source.replica(history.star).order.committed()).max();
         let replaces_damaged = |source: &Source| {
             let logged = source.recovered.logs.get(&history.star).map(|log| log.reached().rank().1);
-            let last = logged.unwrap_or_default().max(source.replica(history.star).committed);
+            let last = logged.unwrap_or_default().max(source.replica(history.star).order.committed());
             needed.is_some_and(|needed| last >= needed) && !lacks_keys(source)
         };
         let rank = |source: &Source, replica: &Replica| {
             let is_current = replica.disk.journaled.taken_over >= history.history();
-            (is_complete(replica), is_current, replaces_damaged(source), replica.committed)
+            (is_complete(replica), is_current, replaces_damaged(source), replica.order.committed())
         };
         replicas
             .filter(|(_, replica)| replica.view.founded == history.founded && has_data(replica))
@@ -303,7 +303,7 @@ impl<'a> Merged<'a> {
             last = last.max(seq.min(last_valid(history, epoch)));
         }
 
-        let prefix = base.map_or(Seq(0), |base| base.committed);
+        let prefix = base.map_or(Seq(0), |base| base.order.committed());
         let mut done = prefix;
         let mut written = BTreeMap::new();
         let mut is_base_uncertain =

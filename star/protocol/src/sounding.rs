@@ -34,7 +34,7 @@ impl<S: Store> StarNode<S> {
     fn tell_slow_links<E: Effects<Message>>(&mut self, effects: &mut E, senders: &[ServerId]) {
         let mut told: Vec<ServerId> = Vec::new();
         self.each_replica(effects, |replica, cx| {
-            for peer in &replica.peers {
+            for peer in replica.view.peers() {
                 if !told.contains(peer) {
                     told.push(*peer);
                     replica.send(cx, *peer, Body::SlowLinks { from: senders.to_vec() });
@@ -70,7 +70,7 @@ impl<S: Store> StarNode<S> {
 impl Replica {
     /// With two members there is no way around.
     fn can_sound(&self, me: ServerId) -> bool {
-        self.installed && self.view.is_member(me) && self.peers.len() > 1
+        self.installed && self.view.is_member(me) && self.view.peers().len() > 1
     }
 
     /// Who passes a sounding on.
@@ -90,7 +90,7 @@ impl Replica {
             cx.shared.slow.on_passed_on(cx.now, origin, number, &cx.config.link_watch)
         } else if self.passer_of(origin, number) == Some(me) {
             let sounding = self.message(Body::Sounding { origin, number });
-            for peer in self.peers.iter().filter(|peer| **peer != origin) {
+            for peer in self.view.peers().iter().filter(|peer| **peer != origin) {
                 cx.effects.send(*peer, &sounding);
             }
             false
@@ -99,7 +99,7 @@ impl Replica {
         };
         // If most links to this server were slow, it would not be the links.
         let slow_after = cx.shared.slow.to(me).count() + 1;
-        if is_slow && 2 * slow_after <= self.peers.len() {
+        if is_slow && 2 * slow_after <= self.view.peers().len() {
             cx.shared.counters.slow_links_found += 1;
             cx.shared.slow.avoid(cx.now, origin, me, &cx.config.link_watch);
         }

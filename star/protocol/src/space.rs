@@ -111,7 +111,7 @@ impl Replica {
         }
         // A value does not overtake an earlier one for the same key.
         let is_earlier = |inquiry: &Inquiry| inquiry.key_hash == head.key.hash() && !inquiry.awaited.is_empty();
-        if self.peers.is_empty() || can_promise && !self.space.inquiries.values().any(is_earlier) {
+        if self.view.peers().is_empty() || can_promise && !self.space.inquiries.values().any(is_earlier) {
             return Some(true);
         }
         if self.keeps_promises(cx) { None } else { Some(false) }
@@ -135,7 +135,7 @@ impl Replica {
         let Some(write) = self.buffer.get(&id).filter(|_| !self.space.inquiries.contains_key(&id)) else { return };
         self.broadcast(cx, Body::AskSpace(write.head.clone()));
         let key_hash = write.head.key.hash();
-        let awaited = self.peers.clone();
+        let awaited = self.view.peers().to_vec();
         let request = Backoff::sent(cx.now);
         self.space.inquiries.insert(id, Inquiry { key_hash, awaited, is_refused: false, request });
     }
@@ -176,7 +176,7 @@ impl Replica {
         let is_short = !cx.store.reserve_ahead(cx.now) || !cx.store.has_disk_room();
         if is_short && cx.now >= self.space.next_warning {
             let leader = self.view.leader;
-            if self.view.is_member(cx.me()) && self.peers.contains(&leader) {
+            if self.view.is_member(cx.me()) && self.view.peers().contains(&leader) {
                 self.space.next_warning = cx.now + WARN_EVERY;
                 self.send(cx, leader, Body::MemoryLow);
             }
@@ -207,12 +207,14 @@ impl Replica {
         self.space.inquiries = inquiries;
         self.space.disk_refusals.retain(|id| self.buffer.contains_key(id));
         let is_member = self.view.is_member(cx.me());
-        self.space.stalled.take_if(|(ready, _)| !is_member || *ready != self.ready || *ready == self.log.last());
+        self.space
+            .stalled
+            .take_if(|(ready, _)| !is_member || *ready != self.order.ready() || *ready == self.order.last());
     }
 
     /// Records that a stamped write has found no space here.
     pub(crate) fn record_stall(&mut self, now: Time) {
-        self.space.stalled.get_or_insert((self.ready, now));
+        self.space.stalled.get_or_insert((self.order.ready(), now));
     }
 
     /// Returns since when this member has blocked the star for lack of memory, if that is too long.
@@ -222,7 +224,7 @@ impl Replica {
 
     /// Tells the origin of a refused write if the disk is the reason. A stamp has no field for that.
     pub(crate) fn report_full_disk(&self, cx: &mut Context<'_, impl Io>, write: WriteId) {
-        if !cx.store.has_disk_room() && self.peers.contains(&write.origin) {
+        if !cx.store.has_disk_room() && self.view.peers().contains(&write.origin) {
             self.send(cx, write.origin, Body::DiskFull { write });
         }
     }

@@ -10,7 +10,6 @@ use star_core::{
     collections::Set,
     ids::{Epoch, Seq, ServerId},
     key::Key,
-    replication::log::Log,
     store::{Store, prelude::*},
 };
 
@@ -20,6 +19,7 @@ use super::{
     config::Bug,
     context::{Context, Io},
     journal::{Attachment, JournalBug},
+    membership::Membership,
     message::{Body, Stamp, WriteId},
     replica::{Buffered, Durability, Replica, Waiter},
     sessions::Sessions,
@@ -33,7 +33,7 @@ impl Replica {
         let awaits_holders = matches!(self.disk.attachment, Attachment::Detached(_)) && !is_named;
         if is_known && self.view.is_lost() && (view.is_lost() || awaits_holders) {
             // The journal has only the epochs of a view. A repair needs its last holders, and a damaged star its members.
-            self.view = View { resumed: self.view.resumed, ..view.clone() };
+            self.view = Membership::new(View { resumed: self.view.resumed, ..view.clone() }, cx.me());
         }
         if self.disk.attachment == Attachment::Failed {
             return;
@@ -85,7 +85,7 @@ impl Replica {
         let comes_back =
             cx.config.is_durable && !self.view.is_member(me) && !cx.config.has_bug(JournalBug::JoiningKeepsTail);
         self.disk.has_old_tail = (comes_back || self.disk.has_old_tail) && view.joining.contains(&me);
-        self.view = View { resumed, ..view.clone() };
+        self.view = Membership::new(View { resumed, ..view.clone() }, me);
         if self.disk.has_old_tail && cx.config.has_bug(JournalBug::TailForgotten) {
             self.forget_old_tail(cx);
         }
@@ -97,8 +97,7 @@ impl Replica {
         self.review_copies(cx, view);
         self.recount_promised(cx);
         self.reports.clear();
-        self.peers = view.members.iter().copied().filter(|other| *other != me && view.is_member(me)).collect();
-        self.followers = Followers::new(if view.leader == me { &self.peers } else { &[] });
+        self.followers = Followers::new(if view.leader == me { self.view.peers() } else { &[] });
         self.leader_link = LeaderLink::default();
         self.restart_catch_up(cx);
         self.update_resumability(me);
@@ -106,7 +105,7 @@ impl Replica {
         if cx.config.has_bug(Bug::SessionsLostAtTakeover) {
             self.sessions = Sessions::default();
         }
-        self.finished_below.retain(|origin, _| view.is_member(*origin));
+        self.buffer.retain_origins(&view.members);
         self.progress.touch(cx.now);
         self.leaving.on_view(cx.now, view.leaving.contains(&me));
         cx.store.set_serving(self.star, self.serves(me));
@@ -138,7 +137,7 @@ impl Replica {
         if !self.copy_shortage.exists() && !view.members.is_empty() {
             self.keep_up_to(cx, Seq(0));
         }
-        if was_short && !self.copy_shortage.exists() && self.installed && self.leads(cx.me()) {
+        if was_short && !self.copy_shortage.exists() && self.installed && self.view.is_leader() {
             self.stamp_waiting(cx);
             self.advance(cx);
         }
@@ -146,17 +145,17 @@ impl Replica {
 
     /// Tells the leader of this view what this server holds.
     pub(crate) fn report(&mut self, cx: &mut Context<'_, impl Io>) {
-        if self.leads(cx.me()) {
-            self.on_report(cx, cx.me(), self.ready, self.committed);
+        if self.view.is_leader() {
+            self.on_report(cx, cx.me(), self.order.ready(), self.order.committed());
         } else {
-            let ready = if self.disk.has_old_tail { self.committed } else { self.ready };
-            self.send(cx, self.view.leader, Body::Report { ready, committed: self.committed });
+            let ready = if self.disk.has_old_tail { self.order.committed() } else { self.order.ready() };
+            self.send(cx, self.view.leader, Body::Report { ready, committed: self.order.committed() });
         }
     }
 
     /// At the leader: a member has reported.
     pub(crate) fn on_report(&mut self, cx: &mut Context<'_, impl Io>, from: ServerId, ready: Seq, committed: Seq) {
-        if !self.leads(cx.me()) || !self.view.is_member(from) {
+        if !self.view.is_leader() || !self.view.is_member(from) {
             return;
         }
         if self.installed {
@@ -174,7 +173,7 @@ impl Replica {
 
     /// Whether another server's `committed` proves that this holder's journal has lost its end.
     pub(crate) fn is_behind(&self, cx: &Context<'_, impl Io>, committed: Seq) -> bool {
-        committed > self.ready && cx.config.is_durable && self.view.holders().any(|holder| holder == cx.me())
+        committed > self.order.ready() && cx.config.is_durable && self.view.holders().any(|holder| holder == cx.me())
     }
 
     /// Whether the cluster's document says of servers outside this view that their logs have every committed write. Nothing may be
@@ -188,9 +187,9 @@ impl Replica {
 
     /// At the leader: all have reported, so its own log is the order now.
     fn install_own(&mut self, cx: &mut Context<'_, impl Io>) {
-        let stamps = self.stamps_after(self.committed, self.ready);
-        self.replace_order(cx, self.committed, &stamps);
-        for member in self.peers.clone() {
+        let stamps = self.stamps_after(self.order.committed(), self.order.ready());
+        self.replace_order(cx, self.order.committed(), &stamps);
+        for member in self.view.peers().to_vec() {
             self.send_install(cx, member);
         }
         self.stamp_waiting(cx);
@@ -199,12 +198,12 @@ impl Replica {
 
     /// At the leader: brings a member to its order.
     fn send_install(&self, cx: &mut Context<'_, impl Io>, to: ServerId) {
-        let stamps = self.stamps_after(self.committed, self.base);
-        self.send(cx, to, Body::Install { from: self.committed, stamps });
+        let stamps = self.stamps_after(self.order.committed(), self.base);
+        self.send(cx, to, Body::Install { from: self.order.committed(), stamps });
     }
 
     pub(crate) fn stamps_after(&self, seq: Seq, last: Seq) -> Vec<Stamp> {
-        self.log.iter_after(seq).take_while(|(seq, _)| *seq <= last).map(|(_, stamp)| *stamp).collect()
+        self.order.iter_after(seq).take_while(|(seq, _)| *seq <= last).map(|(_, stamp)| *stamp).collect()
     }
 
     /// The leader's order for this epoch.
@@ -221,7 +220,7 @@ impl Replica {
         if self.is_behind(cx, from) {
             return self.fail_as_behind(cx);
         }
-        if self.ready < from {
+        if self.order.ready() < from {
             return self.fall_behind(cx, from);
         }
         self.replace_order(cx, from, stamps);
@@ -231,27 +230,27 @@ impl Replica {
 
     /// Keeps the log up to `from`, which is committed, and puts `stamps` after it.
     fn replace_order(&mut self, cx: &mut Context<'_, impl Io>, from: Seq, stamps: &[Stamp]) {
-        self.copy.learner.rewind(self.committed);
+        self.copy.learner.rewind(self.order.committed());
         self.base = Seq(from.0 + stamps.len() as u64);
         // Stamps that this server already knows to be committed are the same in every log.
-        let keep = from.max(self.committed);
+        let keep = from.max(self.order.committed());
         let stamps = &stamps[((keep.0 - from.0) as usize).min(stamps.len())..];
         let before: Set<Key> = self.dirty.keys().cloned().collect();
         if cx.config.has_bug(Bug::InstallKeepsOwnStamps) {
-            let known = (self.log.last().0.saturating_sub(keep.0) as usize).min(stamps.len());
+            let known = (self.order.last().0.saturating_sub(keep.0) as usize).min(stamps.len());
             stamps[known..].iter().for_each(|stamp| self.add_stamp(*stamp));
         } else {
             self.cut_log_after(cx, keep);
             stamps.iter().for_each(|stamp| self.add_stamp(*stamp));
         }
         self.installed = true;
-        self.followers.advance_sent(self.log.last());
+        self.followers.advance_sent(self.order.last());
         cx.shared.counters.takeovers += 1;
         self.record_install(cx);
         self.recount_promised(cx);
         self.drop_stale(cx);
         self.schedule_ack(cx);
-        self.advance_ready(cx);
+        self.advance_ready(cx, None);
         self.journal_taken_over(cx);
         // Only now, so that no reader sees a key clean that is dirty again a moment later.
         let mut clean: Vec<Key> = before.into_iter().filter(|key| !self.dirty.contains_key(key)).collect();
@@ -263,24 +262,19 @@ impl Replica {
     /// Takes the stamps after `keep` back: their writes have no place any more.
     pub(crate) fn cut_log_after(&mut self, cx: &mut Context<'_, impl Io>, keep: Seq) {
         self.journal_cut(cx, keep);
-        let cut = self.log.cut_after(keep);
-        for (seq, stamp) in (keep.0 + 1..).map(Seq).zip(&cut) {
-            self.take_stamp_back(cx.config.planted_bug(), seq, stamp);
+        for (seq, stamp) in self.order.cut_after(keep) {
+            self.take_stamp_back(cx.config.planted_bug(), seq, &stamp);
         }
-        self.ready = self.ready.min(keep);
         self.find_dirty();
     }
 
     /// The stamp at `seq` is not in the order after all.
     pub(crate) fn take_stamp_back(&mut self, bug: Option<Bug>, seq: Seq, stamp: &Stamp) {
-        if self.missing.get(&stamp.write) == Some(&seq) {
-            self.missing.remove(&stamp.write);
-        }
-        if let Some(write) = self.buffer.get_mut(&stamp.write) {
-            write.seq = write.seq.filter(|place| *place != seq);
-            if stamp.is_remembered() && bug != Some(Bug::DroppedRemembered) {
-                self.sessions.take_back(seq, &write.head);
-            }
+        if let Some(write) = self.buffer.take_stamp_back(&stamp.write, seq)
+            && stamp.is_remembered()
+            && bug != Some(Bug::DroppedRemembered)
+        {
+            self.sessions.take_back(seq, &write.head);
         }
     }
 
@@ -293,15 +287,14 @@ impl Replica {
     /// Forgets what is not committed, and the writes that are not, of those that `is_dropped` names.
     pub(crate) fn forget_tail(&mut self, cx: &mut Context<'_, impl Io>, is_dropped: impl Fn(&Buffered) -> bool) {
         self.clear_dirty(cx.store);
-        self.cut_log_after(cx, self.committed);
-        self.log = Log::after(self.committed);
-        self.missing.clear();
+        self.cut_log_after(cx, self.order.committed());
+        self.buffer.clear_missing();
         self.buffer.ids_where(is_dropped).into_iter().for_each(|id| self.drop_write(cx, id));
     }
 
     /// Marks all dirty keys clean.
     pub(crate) fn clear_dirty(&mut self, store: &mut impl Store) {
-        let mut dirty: Vec<Key> = self.dirty.drain().map(|(key, _)| key).collect();
+        let mut dirty: Vec<Key> = std::mem::take(&mut self.dirty).keys().cloned().collect();
         dirty.sort_unstable();
         dirty.iter().for_each(|key| store.mark_clean(key));
     }
@@ -325,7 +318,7 @@ impl Replica {
         self.leader_link.is_ack_due = true;
         self.progress.touch(cx.now);
         self.advance(cx);
-        let peers = self.peers.clone();
+        let peers = self.view.peers().to_vec();
         self.send_own(cx, &peers);
         self.fetch_missing(cx);
         self.read_again(cx);
@@ -347,7 +340,7 @@ impl Replica {
         for (seq, waiter) in waiting.into_iter().flat_map(|(seq, list)| list.into_iter().map(move |one| (seq, one))) {
             match waiter {
                 Waiter::Read(read) => self.read(cx, read),
-                Waiter::List(_) => self.wait(seq.min(self.log.last()), waiter),
+                Waiter::List(_) => self.wait(seq.min(self.order.last()), waiter),
                 Waiter::Remote { .. } => {} // The asker asks the new leader.
             }
         }
@@ -370,7 +363,8 @@ impl Replica {
     /// Clears all state that belongs to a copy of the star.
     pub(crate) fn reset(&mut self, cx: &mut Context<'_, impl Io>) {
         cx.shared.promised_bytes -= self.promised_bytes;
-        let (view, early, is_touched) = (self.view.clone(), std::mem::take(&mut self.early), self.is_touched);
+        let (view, early) = (std::mem::take(&mut self.view), std::mem::take(&mut self.early));
+        let is_touched = self.is_touched;
         let (tally, attachment, log_repair) = (self.disk.tally, self.disk.attachment, self.disk.log_repair.take());
         let watermarks = self.watermarks;
         let disk = Durability { tally, attachment, log_repair, ..Durability::default() };
@@ -388,7 +382,7 @@ impl Replica {
         if !cx.config.is_durable || !self.copy_shortage.exists() || cx.config.has_bug(Bug::SecondCopyDiscarded) {
             return self.leave(cx);
         }
-        self.discard_after(cx, self.ready);
+        self.discard_after(cx, self.order.ready());
         for id in self.buffer.ids_where(|write| write.is_own) {
             let Some(own) = self.buffer.get_mut(&id) else { continue };
             let kept = Buffered { head: own.head.clone(), place: own.place.take(), is_own: false, asker: None, ..*own };

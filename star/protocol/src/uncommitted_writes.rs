@@ -1,11 +1,16 @@
-//! A map from write id to the writes that this server has not committed yet.
+//! The writes that this server has not committed yet, by id, and what it knows of those that it lacks.
 //!
 //! A write takes about 250 bytes, so it never moves within a slab, and freed slots are reused soon: few cache lines are touched, however
 //! many writes pass through. A ring indexed by write number holds each write's slot. Only collisions need a hash map.
 
-use star_core::{collections::Map, ids::WriteId};
+use std::collections::{BTreeMap, VecDeque};
 
-use crate::replica::Buffered;
+use star_core::{
+    collections::Map,
+    ids::{Seq, ServerId, WriteId},
+};
+
+use crate::{message::WriteHead, replica::Buffered};
 
 /// The uncommitted writes of one star, by id.
 #[derive(Debug)]
@@ -16,6 +21,12 @@ pub(crate) struct UncommittedWrites {
     displaced: Map<WriteId, u32>,
     buffered: Vec<Option<Buffered>>,
     free: Vec<u32>,
+    /// The first seq of each stamp whose write is not in `buffered`.
+    missing: Map<WriteId, Seq>,
+    /// The numbers of this server's own writes that may be unfinished, in order.
+    own: VecDeque<u64>,
+    /// By origin: the number below which all of its writes are finished.
+    finished_below: BTreeMap<ServerId, u64>,
 }
 
 /// The number of cells in the ring; a power of two.
@@ -32,7 +43,15 @@ fn cell_of(id: &WriteId) -> usize {
 
 impl Default for UncommittedWrites {
     fn default() -> Self {
-        Self { ring: [NONE; CELLS], displaced: Map::default(), buffered: Vec::new(), free: Vec::new() }
+        Self {
+            ring: [NONE; CELLS],
+            displaced: Map::default(),
+            buffered: Vec::new(),
+            free: Vec::new(),
+            missing: Map::default(),
+            own: VecDeque::new(),
+            finished_below: BTreeMap::new(),
+        }
     }
 }
 
@@ -64,6 +83,7 @@ impl UncommittedWrites {
         self.len() == 0
     }
 
+    #[inline]
     pub(crate) fn contains_key(&self, id: &WriteId) -> bool {
         self.slot(id).is_some()
     }
@@ -79,17 +99,17 @@ impl UncommittedWrites {
     #[inline]
     pub(crate) fn get_mut(&mut self, id: &WriteId) -> Option<&mut Buffered> {
         let slot = self.slot(id)?;
-        self.buffered[slot as usize].as_mut()
+        self.buffered.get_mut(slot as usize)?.as_mut()
     }
 
     /// Adds a write, or replaces the one with its id.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn insert(&mut self, write: Buffered) {
         let slot = self.slot(&write.head.id).unwrap_or_else(|| self.allocate_slot(write.head.id));
         self.buffered[slot as usize] = Some(write);
     }
 
-    #[inline]
+    #[inline(always)]
     fn allocate_slot(&mut self, id: WriteId) -> u32 {
         let slot = self.free.pop().unwrap_or_else(|| {
             self.buffered.push(None);
@@ -129,6 +149,80 @@ impl UncommittedWrites {
         Some(slot as usize)
     }
 
+    /// Ties a stamp to its write, or records that the write is missing. A late copy can be stamped again, as a repeat. The first seq
+    /// stays, because the later stamp may be taken back.
+    #[inline]
+    pub(crate) fn add_stamp(&mut self, id: WriteId, seq: Seq) {
+        match self.get_mut(&id) {
+            Some(write) => write.seq.get_or_insert(seq),
+            None => self.missing.entry(id).or_insert(seq),
+        };
+    }
+
+    /// Undoes [`Self::add_stamp`], and returns the write if it is here.
+    pub(crate) fn take_stamp_back(&mut self, id: &WriteId, seq: Seq) -> Option<&Buffered> {
+        if self.missing_at(id) == Some(seq) {
+            self.forget_missing(id);
+        }
+        let write = self.get_mut(id)?;
+        write.seq = write.seq.filter(|own| *own != seq);
+        Some(write)
+    }
+
+    /// Returns the seq of a write whose stamp has arrived without it.
+    #[inline]
+    pub(crate) fn missing_at(&self, id: &WriteId) -> Option<Seq> {
+        self.missing.get(id).copied()
+    }
+
+    #[inline]
+    pub(crate) fn has_missing(&self) -> bool {
+        !self.missing.is_empty()
+    }
+
+    #[inline]
+    pub(crate) fn forget_missing(&mut self, id: &WriteId) {
+        if self.has_missing() {
+            self.missing.remove(id);
+        }
+    }
+
+    pub(crate) fn clear_missing(&mut self) {
+        self.missing.clear();
+    }
+
+    /// Records a new write of this server, before it is inserted. Returns the number of its oldest unfinished one.
+    #[inline]
+    pub(crate) fn add_own(&mut self, WriteId { origin, number }: WriteId) -> u64 {
+        let oldest = loop {
+            match self.own.front() {
+                Some(&number) if self.contains_key(&WriteId { origin, number }) => break number,
+                Some(_) => self.own.pop_front(),
+                None => break number,
+            };
+        };
+        self.own.push_back(number);
+        oldest
+    }
+
+    /// Iterates over the writes that the server `me` has accepted, oldest first.
+    pub(crate) fn own(&self, me: ServerId) -> impl Iterator<Item = &Buffered> {
+        self.own.iter().filter_map(move |number| self.get(&WriteId { origin: me, number: *number }))
+    }
+
+    /// Records which writes a write's origin has finished, and returns whether that is true of this one.
+    #[inline]
+    pub(crate) fn is_late_copy(&mut self, head: &WriteHead) -> bool {
+        let finished_below = self.finished_below.entry(head.id.origin).or_default();
+        *finished_below = (*finished_below).max(head.id.number.saturating_sub(head.distance()));
+        head.id.number < *finished_below
+    }
+
+    /// Forgets the origins that are not among these members.
+    pub(crate) fn retain_origins(&mut self, members: &[ServerId]) {
+        self.finished_below.retain(|origin, _| members.contains(origin));
+    }
+
     /// Returns the ids of the writes that match, in ascending order.
     pub(crate) fn ids_where(&self, matches: impl Fn(&Buffered) -> bool) -> Vec<WriteId> {
         let mut ids: Vec<WriteId> = self.values().filter(|write| matches(write)).map(|write| write.head.id).collect();
@@ -148,17 +242,10 @@ impl UncommittedWrites {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
-    use star_core::{
-        Key, RequestId, Time,
-        ids::{Epoch, ServerId},
-        message::Condition,
-        store::Hint,
-    };
+    use star_core::{Key, RequestId, Time, ids::Epoch, message::Condition, store::Hint};
 
     use super::*;
-    use crate::message::{Operation, PassOn, WriteHead};
+    use crate::message::{Operation, PassOn};
 
     fn write(id: WriteId, repeats: u32) -> Buffered {
         let head = WriteHead {

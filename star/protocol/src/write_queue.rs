@@ -100,7 +100,7 @@ impl<I: Io> Context<'_, I> {
     #[inline]
     fn has_share_for(&self, write: &NewWrite) -> bool {
         let servers = self.shared.cluster.as_ref().map_or(1, |cluster| cluster.servers.len() as u64);
-        let own = self.shared.own_values;
+        let own = self.shared.own.values;
         own == 0
             || (own + 1) * 2 * servers <= self.shared.write_queue.placed_values_max(self.store)
             || write.operation == Operation::Delete

@@ -58,28 +58,32 @@ fn time_in(word: u64) -> Modified {
 pub(crate) struct Shape {
     key_bytes: u16,
     value_bytes: u32,
+    /// The value's offset in the block, which follows from the lengths.
+    value_at: u32,
 }
 
 impl Shape {
     /// None if a length does not fit its field.
+    #[inline]
     pub(crate) fn new(key_bytes: usize, value_bytes: usize) -> Option<Self> {
-        Some(Self { key_bytes: key_bytes.try_into().ok()?, value_bytes: value_bytes.try_into().ok()? })
+        Some(Self::of(key_bytes.try_into().ok()?, value_bytes.try_into().ok()?))
     }
 
-    pub(crate) fn value_bytes(self) -> usize {
-        self.value_bytes as usize
+    #[inline(always)]
+    fn of(key_bytes: u16, value_bytes: u32) -> Self {
+        let mask = if value_bytes as usize >= LARGE_BYTES { LARGE_ALIGN } else { WORD } - 1;
+        Self { key_bytes, value_bytes, value_at: ((HEAD_BYTES + usize::from(key_bytes) + mask) & !mask) as u32 }
     }
 
     #[inline]
-    fn value_at(self) -> usize {
-        let mask = if self.value_bytes() >= LARGE_BYTES { LARGE_ALIGN } else { WORD } - 1;
-        (HEAD_BYTES + usize::from(self.key_bytes) + mask) & !mask
+    pub(crate) fn value_bytes(self) -> usize {
+        self.value_bytes as usize
     }
 
     /// Bytes of the whole block.
     #[inline]
     pub(crate) fn total(self) -> usize {
-        (self.value_at() + self.value_bytes()).next_multiple_of(BLOCK_ALIGN)
+        (self.value_at as usize + self.value_bytes() + BLOCK_ALIGN - 1) & !(BLOCK_ALIGN - 1)
     }
 }
 
@@ -94,6 +98,7 @@ pub(crate) struct Block {
 
 impl Block {
     /// Writes the head and the key of a block without a value yet.
+    #[inline]
     pub(crate) fn create(memory: &Memory, at: usize, key: &Key, encoding: StoredEncoding, shape: Shape) -> Self {
         let block = Self { at, shape, encoding: encoding as u8 };
         memory.store(at / WORD, block.first_word(), Relaxed);
@@ -116,13 +121,20 @@ impl Block {
         (word >> 56 == 0 && block.value_at() + block.shape.value_bytes() <= end).then_some(block)
     }
 
+    /// Returns a block that the writer has created or validated.
+    #[inline(always)]
+    pub(crate) fn known(memory: &Memory, at: usize) -> Self {
+        Self::of_first_word(at, memory.load(at / WORD, Relaxed))
+    }
+
     /// The block at this offset of which this is the first word.
     #[inline(always)]
     pub(crate) fn of_first_word(at: usize, word: u64) -> Self {
-        let shape = Shape { value_bytes: word as u32, key_bytes: (word >> 32) as u16 };
+        let shape = Shape::of((word >> 32) as u16, word as u32);
         Self { at, shape, encoding: (word >> 48) as u8 }
     }
 
+    #[inline]
     fn first_word(self) -> u64 {
         u64::from(self.shape.value_bytes) | u64::from(self.shape.key_bytes) << 32 | u64::from(self.encoding) << 48
     }
@@ -134,10 +146,12 @@ impl Block {
     }
 
     /// Whether readers are to ask the server, though there is an object.
+    #[inline]
     pub(crate) fn is_hidden(self) -> bool {
         self.encoding & (EVICTED | EVICTION_CANDIDATE) != 0
     }
 
+    #[inline]
     pub(crate) fn is_evicted(self) -> bool {
         self.encoding & EVICTED != 0
     }
@@ -159,6 +173,7 @@ impl Block {
     }
 
     /// The encoding, whatever the marks.
+    #[inline]
     pub(crate) fn told_encoding(self) -> StoredEncoding {
         StoredEncoding::of_byte(self.encoding)
     }
@@ -201,21 +216,24 @@ impl Block {
     /// Where the value begins in the file; a multiple of the word.
     #[inline]
     pub(crate) fn value_at(self) -> usize {
-        self.at + self.shape.value_at()
+        self.at + self.shape.value_at as usize
     }
 
     /// Notes the hash of the whole value until [`Self::seal`], so that the value need not be read again.
+    #[inline]
     pub(crate) fn note_hash(self, memory: &Memory, value_hash: u64) {
         memory.store(self.at / WORD + 1, HASHED, Relaxed);
         memory.store(self.at / WORD + 2, value_hash, Relaxed);
     }
 
     /// What [`Self::note_hash`] noted.
+    #[inline]
     pub(crate) fn noted_hash(self, memory: &Memory) -> Option<u64> {
         (memory.load(self.at / WORD + 1, Relaxed) == HASHED).then(|| memory.load(self.at / WORD + 2, Relaxed))
     }
 
     /// Writes what is known last: the version, the time, and the checksum over everything.
+    #[inline]
     pub(crate) fn seal(
         self,
         memory: &Memory,
@@ -246,6 +264,7 @@ impl Block {
             .or_else(|| Some(time_in(word)).filter(|modified| word == checksum_with_time(*modified, checksum)))
     }
 
+    #[inline]
     fn checksum(self, version: Version, key_hash: u64, value_hash: u64) -> u64 {
         let mut bytes = [0; 32];
         for (chunk, word) in

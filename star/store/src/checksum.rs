@@ -4,6 +4,7 @@ use star_core::collections::Map;
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 /// The hash of a whole value.
+#[inline]
 pub(crate) fn of_value(value: &[u8]) -> u64 {
     xxh3_64(value)
 }

@@ -316,6 +316,7 @@ impl Header<'_> {
         self.get(word::PLACED)
     }
 
+    #[inline]
     pub(crate) fn set_placed(self, placed: u64) {
         self.set(word::PLACED, placed);
     }
@@ -390,6 +391,7 @@ impl Header<'_> {
         self.0.load(at_word, Relaxed)
     }
 
+    #[inline]
     fn set(self, at_word: usize, value: u64) {
         self.0.store(at_word, value, Relaxed);
     }

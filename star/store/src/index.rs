@@ -46,6 +46,7 @@ pub(crate) struct Slot(u64);
 impl Slot {
     pub(crate) const EMPTY: Self = Self(0);
 
+    #[inline]
     pub(crate) fn new(hash: u64, block_at: usize, object: bool, dirty: bool) -> Self {
         let flags = if object { OBJECT } else { 0 } | if dirty { DIRTY } else { 0 };
         Self(u64::from(tag(hash)) << TAG_SHIFT | flags | (block_at / BLOCK_ALIGN) as u64)
@@ -78,6 +79,7 @@ impl Slot {
         self.0 & DIRTY != 0
     }
 
+    #[inline]
     pub(crate) fn with_dirty(self, dirty: bool) -> Self {
         Self(self.0 & !DIRTY | if dirty { DIRTY } else { 0 })
     }
@@ -103,6 +105,7 @@ pub(crate) struct Position {
 
 impl Position {
     /// The bucket that the slot is in.
+    #[inline]
     fn bucket(self) -> u64 {
         ((self.at_word - HEADER_BYTES / WORD) / BUCKET_WORDS) as u64
     }
@@ -210,13 +213,20 @@ impl Table {
     /// The first slot of a bucket itself, without its continuation, that has the hash's tag and an object.
     #[inline(always)]
     pub(crate) fn first(memory: &impl Words, home: u64, hash: u64) -> Option<Slot> {
+        Self::first_at(memory, home, hash).map(|(_, slot)| slot)
+    }
+
+    /// Returns [`Self::first`] with its position.
+    #[inline(always)]
+    pub(crate) fn first_at(memory: &impl Words, home: u64, hash: u64) -> Option<(Position, Slot)> {
         let first = Self::at_word(home) + 1;
         let candidates = memory.tagged::<BUCKET_SLOTS>(first, tag(hash));
         if candidates == 0 {
             return None;
         }
-        Some(Slot(memory.load(first + candidates.trailing_zeros() as usize / 4, Relaxed)))
-            .filter(|slot| slot.has_object())
+        let at_word = first + candidates.trailing_zeros() as usize / 4;
+        let slot = Slot(memory.load(at_word, Relaxed));
+        slot.has_object().then_some((Position { home, at_word }, slot))
     }
 
     /// Asks for the line of a hash's bucket.
@@ -335,6 +345,7 @@ impl Index {
     }
 
     /// Whether a new key may be placed, while `reserved` placed values may each still need a slot.
+    #[inline]
     pub(crate) fn has_room_for_key(&self, reserved: u64) -> bool {
         self.has_room(reserved, self.entries_max)
     }
@@ -350,11 +361,13 @@ impl Index {
         self.has_room(reserved, self.entries_max + reserve_entries(self.entries_max))
     }
 
+    #[inline]
     fn has_room(&self, reserved: u64, limit: u64) -> bool {
         self.taken + reserved < limit && self.free.len() as u64 > reserved
     }
 
     /// Changes one bucket so that readers see all of the change or none.
+    #[inline]
     pub(crate) fn change<R>(memory: &impl Words, home: u64, change: impl FnOnce() -> R) -> R {
         let at_word = Table::at_word(home);
         let sequence = memory.load(at_word, Relaxed);
@@ -368,24 +381,31 @@ impl Index {
     }
 
     /// What says later where a key is, without a search.
+    #[inline]
     pub(crate) fn hint(&self, position: Position) -> Hint {
         Hint { at: position.at_word as u64, as_of: self.moves }
+    }
+
+    /// Returns whether no slot has moved since a hint was given.
+    #[inline]
+    pub(crate) fn is_valid(&self, hint: Hint) -> bool {
+        hint.as_of == self.moves
     }
 
     /// The slot of a key at a hint that still holds.
     #[inline]
     pub(crate) fn at(&self, memory: &impl Words, hash: u64, hint: Hint) -> Option<(Position, Slot)> {
-        let slot = self.seen(memory, hint)?;
-        Some((Position { home: self.table.home(memory, hash), at_word: hint.at as usize }, slot))
-    }
-
-    /// The slot at a hint that still holds.
-    #[inline]
-    pub(crate) fn seen(&self, memory: &impl Words, hint: Hint) -> Option<Slot> {
-        (hint.as_of == self.moves).then(|| Slot(memory.load(hint.at as usize, Relaxed)))
+        let slot = self.is_valid(hint).then(|| Slot(memory.load(hint.at as usize, Relaxed)))?;
+        let mut position = Position { home: 0, at_word: hint.at as usize };
+        position.home = position.bucket();
+        if position.home >= self.table.buckets {
+            position.home = self.table.home(memory, hash);
+        }
+        Some((position, slot))
     }
 
     /// Puts a slot in place of one.
+    #[inline]
     pub(crate) fn replace(memory: &impl Words, position: Position, slot: Slot) {
         Self::change(memory, position.home, || memory.store(position.at_word, slot.0, Relaxed));
     }

@@ -137,6 +137,7 @@ impl Mapping {
 }
 
 impl Drop for Mapping {
+    #[inline]
     fn drop(&mut self) {
         let (address, bytes) = self.taken;
         if bytes == 0 {

@@ -6,6 +6,7 @@
 
 use std::{
     fs::File,
+    hint::black_box,
     io,
     ops::Range,
     ptr::NonNull,
@@ -23,6 +24,9 @@ mod pairs;
 
 /// Bytes of the longest value that is copied as if all were of this length.
 pub const SHORT_BYTES: usize = 112;
+
+/// From this length on, the C library copies a value into the file faster than a loop over words.
+pub(crate) const LONG_BYTES: usize = 512;
 
 /// A mapped file. Offsets are bytes from the start of the file; "at word" numbers are in words.
 #[derive(Debug)]
@@ -182,6 +186,10 @@ impl Memory {
     /// Stores bytes at any offset.
     pub(crate) fn write(&self, offset: usize, bytes: &[u8]) {
         debug_assert!(self.writable, "a reader never writes");
+        // Unit tests crash between any two words.
+        if bytes.len() >= LONG_BYTES && !cfg!(test) {
+            return self.write_long(offset, bytes);
+        }
         let skip = offset % WORD;
         let (head, rest) = bytes.split_at(if skip == 0 { 0 } else { bytes.len().min(WORD - skip) });
         if !head.is_empty() {
@@ -197,6 +205,15 @@ impl Memory {
             let kept = cell.load(Ordering::Relaxed) & (u64::MAX << (8 * tail.len())).to_le();
             put(cell, kept | last_word(rest, tail), Ordering::Relaxed);
         }
+    }
+
+    /// Stores bytes with the C library's widest instructions, which need not load the cache lines that they overwrite.
+    fn write_long(&self, offset: usize, bytes: &[u8]) {
+        let target = self.address_of(offset, bytes.len());
+        // The compiler cannot see into this call. So it is like relaxed stores, which a stale reader's loads may race with.
+        let copy = black_box(libc::memmove as unsafe extern "C" fn(_, _, _) -> _);
+        // SAFETY: `address_of` has checked that the target lies in the mapping, which is writable. `bytes` has as many bytes.
+        unsafe { copy(target.as_ptr().cast(), bytes.as_ptr().cast(), bytes.len()) };
     }
 
     /// Replaces some bytes of a word.
@@ -218,10 +235,16 @@ impl Memory {
     }
 
     /// Stores bytes from a word's start and fills the last word with zeros, as [`Self::equals`] wants them.
+    #[inline(always)]
     pub(crate) fn write_padded(&self, at_word: usize, bytes: &[u8]) {
         debug_assert!(self.writable, "a reader never writes");
-        for (cell, word) in self.words()[at_word..].iter().zip(padded_words(bytes)) {
-            put(cell, word, Ordering::Relaxed);
+        let (chunks, tail) = bytes.as_chunks::<WORD>();
+        let (cells, rest) = self.words()[at_word..].split_at(chunks.len());
+        for (cell, chunk) in cells.iter().zip(chunks) {
+            put(cell, u64::from_ne_bytes(*chunk), Ordering::Relaxed);
+        }
+        if !tail.is_empty() {
+            put(&rest[0], last_word(bytes, tail), Ordering::Relaxed);
         }
     }
 
@@ -320,6 +343,7 @@ impl Memory {
     }
 
     /// Where in the file these bytes lie, if they are part of this very mapping.
+    #[inline]
     pub(crate) fn offset_of(&self, bytes: &[u8]) -> Option<usize> {
         let offset = bytes.as_ptr().addr().checked_sub(self.map.address().addr())?;
         (offset.checked_add(bytes.len())? <= self.map.bytes()).then_some(offset)
@@ -374,14 +398,6 @@ fn put(cell: &AtomicU64, value: u64, order: Ordering) {
     #[cfg(test)]
     crate::tests::crash_points::before_a_store();
     cell.store(value, order);
-}
-
-/// The bytes as words, the last one filled with zeros.
-#[inline]
-fn padded_words(bytes: &[u8]) -> impl Iterator<Item = u64> {
-    let (chunks, tail) = bytes.as_chunks::<WORD>();
-    let last = (!tail.is_empty()).then(|| last_word(bytes, tail));
-    chunks.iter().map(|chunk| u64::from_ne_bytes(*chunk)).chain(last)
 }
 
 /// The bytes of a last word that is not whole, filled with zeros. `tail` is the end of `bytes`.

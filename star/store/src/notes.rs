@@ -67,6 +67,7 @@ pub(crate) struct Notes<'a> {
 }
 
 impl<'a> Notes<'a> {
+    #[inline]
     pub(crate) fn new(memory: &'a Memory, geometry: &Geometry) -> Self {
         Self { memory, first: geometry.notes_at / WORD, stars: geometry.stars }
     }
@@ -97,6 +98,7 @@ impl<'a> Notes<'a> {
 
     /// The writes before this one are applied. That is noted before anything of this one is, so that each moment between says
     /// something true.
+    #[inline]
     pub(crate) fn set_applying(self, star: StarId, next: Applying) {
         let Some(slot) = self.current(star) else { return };
         let at = self.at(star);
@@ -267,10 +269,12 @@ impl<'a> Notes<'a> {
         }
     }
 
+    #[inline]
     fn at(self, star: StarId) -> usize {
         self.first + usize::from(star.0 % self.stars) * NOTE_WORDS
     }
 
+    #[inline]
     fn current(self, star: StarId) -> Option<usize> {
         let at = self.at(star);
         match self.memory.load(at, Acquire) {

@@ -50,11 +50,16 @@ impl Journal {
         }
     }
 
+    #[inline]
     pub(crate) fn note(&mut self, key: &str, version: Version, value_bytes: Option<u64>) {
         self.number += u64::from(!self.is_muted);
-        if !self.is_watched || self.is_muted {
-            return;
+        if self.is_watched && !self.is_muted {
+            self.remember(key, version, value_bytes);
         }
+    }
+
+    #[inline(never)]
+    fn remember(&mut self, key: &str, version: Version, value_bytes: Option<u64>) {
         self.key_bytes += key.len();
         self.notices.push_back(Notice { key: CompactString::new(key), version, value_bytes });
         while self.notices.len() > NOTICES_MAX || self.key_bytes > KEY_BYTES_MAX {

@@ -6,7 +6,7 @@ use compact_str::CompactString;
 use star_core::{
     Key, StarId, Version,
     object::Catalog,
-    store::{Hint, Object, Place},
+    store::{Object, Place},
 };
 
 use crate::{
@@ -15,7 +15,7 @@ use crate::{
     checksum::Arriving,
     file::Locked,
     header::Header,
-    index::{Index, Position, Slot},
+    index::{Index, Position, Slot, Table},
     layout::Geometry,
     memory::Memory,
     notices::Journal,
@@ -86,10 +86,12 @@ impl MappedStore {
         Arc::clone(&self.reads)
     }
 
+    #[inline]
     fn header(&self) -> Header<'_> {
         Header(&self.memory)
     }
 
+    #[inline(never)]
     fn find(&self, key: &Key) -> Option<(Position, Slot, Block)> {
         let mut found = None;
         let (position, slot) = self.index.table.find(&*self.memory, key.hash(), |slot| {
@@ -98,6 +100,17 @@ impl MappedStore {
             found.is_some()
         })?;
         Some((position, slot, found?))
+    }
+
+    /// Like [`Self::find`], but faster for an object in the first slot that can be the key's.
+    #[inline(always)]
+    fn search(&self, key: &Key) -> Option<(Position, Slot, Block)> {
+        let first = self.memory.with_alias(|memory| {
+            let (position, slot) = Table::first_at(memory, self.index.table.home(memory, key.hash()), key.hash())?;
+            let block = Block::known(memory, slot.block_at());
+            block.has_key(memory, key.as_str()).then_some((position, slot, block))
+        });
+        first.or_else(|| self.find(key))
     }
 
     /// Finds a key whose object is in the mapped file, with its value or as a stub.
@@ -110,28 +123,25 @@ impl MappedStore {
         self.find_object(key).is_some()
     }
 
-    /// Like [`Self::find`], for a key that may have been looked for.
-    fn find_at(&self, key: &Key, hint: Hint) -> Option<(Position, Slot, Block)> {
-        let Some((position, slot)) = self.index.at(&*self.memory, key.hash(), hint) else { return self.find(key) };
-        let block = Block::read(&self.memory, &self.geometry, slot.block_at()).expect("a slot leads to a block");
-        debug_assert!(block.has_key(&self.memory, key.as_str()), "no slot has moved");
-        Some((position, slot, block))
+    #[inline(always)]
+    fn block_in(&self, slot: Slot) -> Block {
+        Block::read(&self.memory, &self.geometry, slot.block_at()).expect("a slot leads to a block")
     }
 
+    #[inline(always)]
     fn block_of(&self, place: Place) -> Block {
         // What stands in a page that a producer can write is not believed.
-        if let Some(block) = self.rooms.block_at(place.0 as usize) {
-            return block;
-        }
-        Block::read(&self.memory, &self.geometry, place.0 as usize).expect("a place is used while it is held")
+        self.rooms.block_at(place.0 as usize).unwrap_or_else(|| Block::known(&self.memory, place.0 as usize))
     }
 
+    #[inline]
     fn set_placed(&mut self, placed: u64) {
         self.placed = placed;
         self.header().set_placed(placed);
     }
 
     #[allow(unsafe_code, reason = "only the writer can know that nobody writes")]
+    #[inline]
     fn value_of(&self, block: Block) -> &[u8] {
         // SAFETY: this is the only writer of the file, and every method that stores to the area takes `&mut self`,
         // which the slice's borrow of `self` excludes.
@@ -154,6 +164,7 @@ impl MappedStore {
     }
 
     /// The version of the object that a slot leads to, if it is one.
+    #[inline]
     fn version_at(&self, slot: Slot, block: Block) -> Option<Version> {
         (slot.has_object() || block.is_hidden()).then(|| block.version(&self.memory))
     }

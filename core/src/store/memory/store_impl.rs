@@ -69,6 +69,12 @@ impl Objects for MemoryStore {
         }
     }
 
+    fn commit(&mut self, commit: Commit<'_>) {
+        self.publish(commit);
+    }
+
+    fn free_replaced(&mut self) {}
+
     fn publish(&mut self, Commit { key, place, version, modified, dirty, .. }: Commit<'_>) {
         self.places.get_mut(&place.0).expect("a place is published while it is held").modified = modified;
         self.replace(key, Some((place.0, version)), dirty);
@@ -110,13 +116,7 @@ impl Objects for MemoryStore {
         &self.catalogs[usize::from(star.0)]
     }
 
-    fn expect_soon(&self, _key: &Key) {}
-
     fn expect<'k>(&self, _keys: impl Iterator<Item = &'k Key> + Clone) {}
-
-    fn expect_placed(&self, _place: Place) {}
-
-    fn expect_changes(&self, _changes: impl Iterator<Item = (Hint, Option<Place>)> + Clone) {}
 
     fn list(&self, star: StarId, prefix: &str, after: Option<&str>, visit: &mut dyn FnMut(&str) -> bool) {
         let start = after.map_or(prefix, |after| after.max(prefix));

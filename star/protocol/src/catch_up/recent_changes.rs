@@ -79,6 +79,7 @@ impl RecentChanges {
     }
 
     /// Appends a change, the latest in seq order. The list exceeds `retention` by less than two pages.
+    #[inline]
     pub(crate) fn push(&mut self, seq: Seq, key: &Key, retention: Retention) {
         if self.last >= seq {
             return; // Already received from another member.

@@ -140,7 +140,7 @@ impl Replica {
         let is_member = self.view.is_member(facts.config.me);
         if is_member && !self.installed {
             format!("the leader {leader} has not completed the view change: check its log, and the network to it")
-        } else if is_member && (self.ready < self.base || self.committed < learner.goal()) {
+        } else if is_member && (self.order.ready() < self.base || self.order.committed() < learner.goal()) {
             format!("it waits for writes from the leader {leader}: check that server's log, and the network to it")
         } else if !self.may_advance(facts.config) {
             "its journal is not synced: check its disk".to_owned()

@@ -4,20 +4,14 @@ use std::collections::BTreeMap;
 
 use star_core::{
     collections::Set,
-    ids::Seq,
     key::Key,
     object::{ChunkRanges, is_internal},
-    replication::log::Log,
     store::{Availability, Store},
 };
 
 use super::{IndexBug, fetch_key, index_damaged_since, worse};
 use crate::{
-    context::Facts,
-    message::{Stamp, WriteId},
-    objects::trailer_of,
-    replica::Buffered,
-    space::LEAVE_TIMEOUT,
+    context::Facts, message::WriteId, objects::trailer_of, order::Order, replica::Buffered, space::LEAVE_TIMEOUT,
     uncommitted_writes::UncommittedWrites,
 };
 
@@ -73,8 +67,8 @@ impl KeyWaits {
 
 /// At a member: returns whether the key of the write after `ready` is being read, and then also fetches those of later writes.
 #[inline(never)]
-pub(super) fn fetch_next_keys(store: &impl Store, log: &Log<Stamp>, ready: Seq, buffer: &UncommittedWrites) -> bool {
-    let mut are_pending = log.iter_after(ready).take(FETCHED_AHEAD).map(|(_, stamp)| {
+pub(super) fn fetch_next_keys(store: &impl Store, order: &Order, buffer: &UncommittedWrites) -> bool {
+    let mut are_pending = order.iter_after(order.ready()).take(FETCHED_AHEAD).map(|(_, stamp)| {
         let write = buffer.get(&stamp.write).filter(|_| stamp.effect().is_some());
         write.is_some_and(|write| fetch_key(store, &write.head.key, false) == Availability::Pending)
     });

@@ -8,19 +8,16 @@ use std::fmt;
 
 use star_core::{
     ids::{Epoch, Seq, StarId},
-    replication::log::Log,
     store::Store,
 };
 
-use crate::{context::Shared, node::StarNode, replica::Replica};
+use crate::{context::Shared, node::StarNode, order::Order, replica::Replica};
 
 /// An invariant that a running server checks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Invariant {
     /// `committed <= ready <= last`, where `last` is the end of the log.
     SeqOrder,
-    /// The log begins right after `committed`.
-    LogFollowsCommitted,
     /// `committed` never decreases, unless the replica's state is replaced as a whole.
     CommittedMonotonic,
     /// The epoch never decreases.
@@ -37,7 +34,6 @@ impl fmt::Display for Invariant {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::SeqOrder => "committed <= ready <= last",
-            Self::LogFollowsCommitted => "the log begins after committed",
             Self::CommittedMonotonic => "committed never decreases",
             Self::EpochMonotonic => "the epoch never decreases",
             Self::DirtyKeysBounded => "dirty keys <= ready - committed",
@@ -75,25 +71,21 @@ pub(crate) struct Watermarks {
 impl Replica {
     /// Continues with an empty log after `committed`. This is the only way in which `committed` may decrease.
     pub(crate) fn reset_log(&mut self, committed: Seq) {
-        self.committed = committed;
-        self.ready = committed;
-        self.log = Log::after(committed);
+        self.order = Order::after(committed);
         self.watermarks.committed = committed;
     }
 
     /// Checks the seqs and the epoch, whose invariants also hold in the middle of an event. Returns whether the server may continue.
     #[inline]
     pub(crate) fn verify_order(&mut self, shared: &mut Shared) -> bool {
-        if self.log.base() != self.committed {
-            self.record_violation(shared, Invariant::LogFollowsCommitted);
-        } else if self.committed > self.ready || self.ready > self.log.last() {
+        if self.order.committed() > self.order.ready() || self.order.ready() > self.order.last() {
             self.record_violation(shared, Invariant::SeqOrder);
-        } else if self.committed < self.watermarks.committed {
+        } else if self.order.committed() < self.watermarks.committed {
             self.record_violation(shared, Invariant::CommittedMonotonic);
         } else if self.view.epoch < self.watermarks.epoch {
             self.record_violation(shared, Invariant::EpochMonotonic);
         } else if !shared.is_replaying {
-            self.watermarks = Watermarks { epoch: self.view.epoch, committed: self.committed };
+            self.watermarks = Watermarks { epoch: self.view.epoch, committed: self.order.committed() };
         }
         shared.violation.is_none()
     }
@@ -102,10 +94,10 @@ impl Replica {
     #[inline]
     pub(crate) fn verify(&mut self, shared: &mut Shared) {
         self.verify_order(shared);
-        if self.dirty.len() as u64 > self.ready.0.wrapping_sub(self.committed.0) {
+        if self.dirty.len() as u64 > self.order.ready().0.wrapping_sub(self.order.committed().0) {
             self.record_violation(shared, Invariant::DirtyKeysBounded);
         }
-        if shared.own_writes == 0 && shared.own_bytes != 0 {
+        if shared.own.count == 0 && shared.own.bytes != 0 {
             self.record_violation(shared, Invariant::BufferAccounting);
         }
     }
@@ -118,14 +110,13 @@ impl Replica {
             return;
         }
         let state = format!(
-            "epoch {}, committed {}, ready {}, log after {} up to {}, {} dirty keys, {} bytes in flight; earlier epoch {}, committed {}",
+            "epoch {}, committed {}, ready {}, log up to {}, {} dirty keys, {} bytes in flight; earlier epoch {}, committed {}",
             self.view.epoch,
-            self.committed,
-            self.ready,
-            self.log.base(),
-            self.log.last(),
+            self.order.committed(),
+            self.order.ready(),
+            self.order.last(),
             self.dirty.len(),
-            shared.own_bytes,
+            shared.own.bytes,
             self.watermarks.epoch,
             self.watermarks.committed,
         );

@@ -4,7 +4,7 @@
 //! all its files, which may hold the last copy of some writes. The server acknowledges nothing of the star. Once the star is repaired, or
 //! other servers hold it, a new snapshot *attaches* it again.
 
-use star_core::{View, store::prelude::*, view::ServerRecord};
+use star_core::{store::prelude::*, view::ServerRecord};
 
 use super::{Change, position::Position};
 use crate::{
@@ -84,8 +84,7 @@ impl Replica {
     /// Whether the damaged files can hold nothing that is needed: this server has the complete star, or running servers have.
     fn may_replace_files(&self, cx: &Context<'_, impl Io>) -> bool {
         let me = cx.me();
-        let View { learners, .. } = &self.view;
-        if learners.contains(&me) {
+        if self.view.learners.contains(&me) {
             return self.copy.learner.is_exact();
         }
         // The agent withdraws the claim once it has seen a holder run.
@@ -102,7 +101,7 @@ impl Replica {
             self.mark_discontinuity();
             // Two incarnations may continue from the same prefix. Their counts must differ, or a replay could mix their records.
             self.disk.tally.records += (cx.config.incarnation.0 % (1 << 16)) << 20;
-            self.disk.journaled.committed = self.committed;
+            self.disk.journaled.committed = self.order.committed();
             // Without this snapshot, a replay must not apply what follows to what came before.
             self.write(cx, Change::Detached, &[]);
         }
@@ -117,10 +116,8 @@ impl Replica {
         self.disk.attachment = Attachment::Failed;
         cx.store.suspend_snapshots(self.star);
         cx.store.set_serving(self.star, false);
-        let View { star, epoch, founded, resumed, .. } = self.view;
-        self.view = View { star, epoch, founded, resumed, ..View::default() };
+        self.view.forget_members();
         self.installed = false;
-        self.peers.clear();
         self.recount_promised(cx);
     }
 }

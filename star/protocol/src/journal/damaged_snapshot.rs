@@ -11,7 +11,7 @@ use star_core::{
     view::LogEnd,
 };
 
-use super::{Change, Record, RecoverError, recover::next_record, salvaged_entries::Collector, snapshot::State};
+use super::{Change, Record, RecoverError, decode_all, salvaged_entries::Collector, snapshot::State};
 use crate::node::StarNode;
 
 /// An object in a snapshot.
@@ -138,11 +138,11 @@ impl<'a> DamagedSnapshot<'a> {
     }
 
     /// Reads the snapshot's state. Its uncommitted writes go to `collector`, because the log may no longer have them.
-    fn read_state(&mut self, star: StarId, mut records: &[u8], collector: &mut Collector) -> Result<(), RecoverError> {
+    fn read_state(&mut self, star: StarId, records: &[u8], collector: &mut Collector) -> Result<(), RecoverError> {
         let mut has_members = false;
         let mut order = Epoch(0);
-        while !records.is_empty() {
-            match next_record(&mut records)? {
+        for record in decode_all(records) {
+            match record? {
                 (Record::Cluster(bytes), _) => {
                     let cluster = ClusterState::decode(&bytes).map_err(RecoverError::Damaged)?;
                     has_members = cluster.stars.get(usize::from(star.0)).is_some_and(|view| !view.is_lost());

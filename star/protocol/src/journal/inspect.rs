@@ -9,13 +9,13 @@ use star_core::{
 };
 
 use super::{
-    Change, Record, Recovered,
-    recover::{key_of, next_record, snapshot_id},
+    Change, Record, Recovered, decode_all,
+    recover::{key_of, snapshot_id},
 };
 
 /// Iterates over the records of these batches, each with its value. The rest of a batch is skipped after an invalid record.
 fn records<'b>(batches: impl Iterator<Item = &'b [u8]>) -> impl Iterator<Item = (Record<'b>, &'b [u8])> {
-    batches.flat_map(|mut batch| std::iter::from_fn(move || next_record(&mut batch).ok()))
+    batches.flat_map(decode_all).flatten()
 }
 
 impl Recovered {
@@ -93,14 +93,12 @@ impl Recovered {
     /// Reads the cluster state and the incarnations from a journal's batches or snapshot states.
     pub fn inspect<'b>(batches: impl Iterator<Item = &'b [u8]>) -> Result<Self, String> {
         let mut found = Self::default();
-        for mut batch in batches {
-            while !batch.is_empty() {
-                match next_record(&mut batch).map_err(|error| error.to_string())?.0 {
-                    Record::Run(incarnation) => found.redo_incarnation(incarnation),
-                    Record::Cluster(state) => found.redo_cluster(&state).map_err(|error| error.to_string())?,
-                    Record::Positions(incarnation, _) => found.confirm_incarnation(incarnation),
-                    Record::Star(..) => {}
-                }
+        for record in batches.flat_map(decode_all) {
+            match record.map_err(|error| error.to_string())?.0 {
+                Record::Run(incarnation) => found.redo_incarnation(incarnation),
+                Record::Cluster(state) => found.redo_cluster(&state).map_err(|error| error.to_string())?,
+                Record::Positions(incarnation, _) => found.confirm_incarnation(incarnation),
+                Record::Star(..) => {}
             }
         }
         Ok(found)

@@ -61,7 +61,7 @@ pub(super) struct Positions {
 impl Replica {
     /// Where this server's log of the star ends.
     pub(crate) fn log_end(&self) -> LogEnd {
-        LogEnd::new(self.disk.tally.order, self.ready, self.committed)
+        LogEnd::new(self.disk.tally.order, self.order.ready(), self.order.committed())
     }
 
     /// What the journal has of the star; `None` if its end is damaged.

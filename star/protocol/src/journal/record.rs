@@ -1,4 +1,4 @@
-//! The record types of the journal (write-ahead log), and a fast encoder for the most frequent one: the record of a write.
+//! The record types of the journal (write-ahead log), and their frames. Small writes keep the form in which the leader sends them.
 //!
 //! These types are the format of logs and snapshots. They contain the types of messages only in their [stored forms](super::stored).
 
@@ -7,21 +7,19 @@ use std::borrow::Cow;
 use serde::{Deserialize, Serialize};
 use star_core::{
     View,
-    ids::{Epoch, Incarnation, RequestId, Seq, StarId},
-    message::{Condition, to_postcard},
-    store::{StoredEncoding, ValueRef},
+    ids::{Epoch, Incarnation, Seq, StarId},
+    message::{from_postcard, to_postcard},
+    store::ValueRef,
 };
 
 use super::{
+    RecoverError,
     position::Position,
     references::CopiedValues,
     snapshot::{SnapshotId, State},
-    stored::{StampFormat, StoredPart, StoredResumed, StoredWrite, pack},
+    stored::{StampFormat, StoredPart, StoredResumed, StoredWrite},
 };
-use crate::{
-    catch_up::Part,
-    message::{Operation, Outcome, PassOn, Stamp, WriteHead},
-};
+use crate::{catch_up::Part, message::Stamp, record::field};
 
 /// A journal record. The bytes of its values follow it.
 #[derive(Debug, Serialize, Deserialize)]
@@ -89,7 +87,7 @@ impl Change<'_> {
 
 impl Record<'_> {
     /// Returns whether a stamp has its write, and whether the counters that replay increments are far from overflowing.
-    pub(super) fn is_valid(&self) -> bool {
+    fn is_valid(&self) -> bool {
         const COUNTER_MAX: u64 = 1 << 62;
         match self {
             Self::Run(Incarnation(counter))
@@ -111,201 +109,80 @@ impl Record<'_> {
     }
 }
 
-/// Variant indices, which postcard writes before a variant's fields.
-const STAR: u8 = 2;
-const READY: u8 = 3;
-const COUNTED: u8 = 0;
-const NO: u8 = 0;
+/// The bytes before each frame: the lengths of its record and of the values after that.
+const LENGTHS_BYTES: usize = 8;
 
-/// Appends a [`Change::Ready`] record. Produces the same bytes as postcard; for common writes in a third of the time.
-pub(super) fn put_ready(star: StarId, stamp: &Stamp, head: Option<&WriteHead>, out: &mut Vec<u8>) {
-    if let Some(head) = head
-        && let Outcome::Written(version) = stamp.outcome
-        && let RequestId::Counted { client, number, behind } = head.request_id
-        && head.condition == Condition::Always
-        && head.pass_on == PassOn::No
-    {
-        let mut encoder = RecordEncoder::append_to(out, OVERHEAD_BYTES_MAX + head.key.len());
-        encoder.put(STAR);
-        encoder.put_varint(star.0.into());
-        encoder.put(READY);
-        encoder.put_varint(stamp.write.origin.0.into());
-        encoder.put_varint(stamp.write.number);
-        encoder.put(NO);
-        encoder.put_varint(version.0);
-        encoder.put(stamp.repeat.into());
-        encoder.put(1);
-        encoder.put_varint(head.id.origin.0.into());
-        encoder.put_varint(head.id.number);
-        encoder.put(COUNTED);
-        encoder.put_varint(client.born);
-        encoder.put_varint(client.draw);
-        encoder.put_varint(number);
-        encoder.put_varint(behind);
-        encoder.put_str(head.key.as_str());
-        match head.operation {
-            Operation::Set(StoredEncoding::Raw) => [0, 0, NO].into_iter().for_each(|byte| encoder.put(byte)),
-            Operation::Set(StoredEncoding::Json) => [0, 1, NO].into_iter().for_each(|byte| encoder.put(byte)),
-            Operation::Set(_) => [0, 2, NO].into_iter().for_each(|byte| encoder.put(byte)),
-            Operation::Delete => [1, NO].into_iter().for_each(|byte| encoder.put(byte)),
-        }
-        encoder.put_varint(head.value_bytes.into());
-        encoder.put_varint(pack(head));
-        encoder.put(NO);
-        let unused = encoder.buffer.len() - encoder.end;
-        return out.truncate(out.len() - unused);
-    }
-    to_postcard(&Record::Star(star, Change::Ready(*stamp, head.map(Into::into))), out);
+/// Marks a frame whose values are the [records of a batch](crate::record). The first length is then the shard's number.
+const BATCH: u32 = 1 << 31;
+
+/// Appends a frame with a record and its values.
+pub(super) fn put_record(out: &mut Vec<u8>, record: &Record<'_>, value: &[u8]) {
+    let start = out.len() + LENGTHS_BYTES;
+    out.resize(start, 0);
+    to_postcard(record, out);
+    let bytes = (out.len() - start) as u32;
+    set_lengths(out, start, [bytes, value.len() as u32]);
+    out.extend_from_slice(value);
 }
 
-/// An upper bound on the size of a [`Change::Ready`] record without its key.
-const OVERHEAD_BYTES_MAX: usize = 117;
-
-/// An encoder that writes directly into the output buffer. Copying bytes that were just stored one by one would stall until all earlier
-/// stores complete.
-struct RecordEncoder<'a> {
-    buffer: &'a mut [u8],
-    end: usize,
+/// Appends a frame with the records that `put` appends. Each stands for a [`Change::Ready`] of this shard.
+#[inline]
+pub(super) fn put_batch(out: &mut Vec<u8>, star: StarId, put: impl FnOnce(&mut Vec<u8>)) {
+    out.extend_from_slice(&[0; LENGTHS_BYTES]);
+    let start = out.len();
+    put(out);
+    let bytes = (out.len() - start) as u32;
+    set_lengths(out, start, [BATCH | u32::from(star.0), bytes]);
 }
 
-#[allow(clippy::inline_always, reason = "`end` stays in a register only if nothing is called with it")]
-impl<'a> RecordEncoder<'a> {
-    #[inline(always)]
-    fn append_to(out: &'a mut Vec<u8>, bytes_max: usize) -> Self {
-        let begin = out.len();
-        out.resize(begin + bytes_max, 0);
-        Self { buffer: &mut out[begin..], end: 0 }
+#[inline]
+fn set_lengths(out: &mut [u8], end: usize, lengths: [u32; 2]) {
+    out[end - LENGTHS_BYTES..end].copy_from_slice(lengths.map(u32::to_le_bytes).as_flattened());
+}
+
+/// Decodes the records in a batch of the log, or in a snapshot's state, each with its values. It ends after an error.
+pub(super) fn decode_all(bytes: &[u8]) -> impl Iterator<Item = Result<(Record<'_>, &[u8]), RecoverError>> {
+    let mut reader = Some(Reader { frames: bytes, star: StarId(0), writes: &[] });
+    std::iter::from_fn(move || {
+        let next = reader.as_mut().filter(|reader| !reader.frames.is_empty() || !reader.writes.is_empty())?.next();
+        reader.take_if(|_| next.is_err());
+        Some(next.map_err(RecoverError::Damaged))
+    })
+}
+
+struct Reader<'b> {
+    frames: &'b [u8],
+    /// The shard and the remaining records of the last frame that had [`BATCH`].
+    star: StarId,
+    writes: &'b [u8],
+}
+
+impl<'b> Reader<'b> {
+    fn next(&mut self) -> Result<(Record<'b>, &'b [u8]), String> {
+        let (record, value) = if self.writes.is_empty() { self.next_frame() } else { self.next_write() }?;
+        if record.is_valid() { Ok((record, value)) } else { Err(INVALID.to_owned()) }
     }
 
-    #[inline(always)]
-    fn put(&mut self, byte: u8) {
-        self.buffer[self.end] = byte;
-        self.end += 1;
-    }
-
-    /// Writes a varint: seven bits per byte, lowest first. Eight bytes take one store, because the CPU's store buffer is small.
-    #[inline(always)]
-    fn put_varint(&mut self, number: u64) {
-        const CONTINUE: u64 = 0x8080_8080_8080_8080;
-        if number < 0x80 {
-            return self.put(number as u8);
+    fn next_frame(&mut self) -> Result<(Record<'b>, &'b [u8]), String> {
+        let lengths = self.take(LENGTHS_BYTES as u32)?;
+        let [first, second] = [0, 4].map(|at| u32::from_le_bytes(field(lengths, at)));
+        if first & BATCH == 0 {
+            return Ok((from_postcard(self.take(first)?)?, self.take(second)?));
         }
-        let halves = number & 0x0fff_ffff | number << 4 & 0x0fff_ffff_0000_0000;
-        let quarters = halves & 0x3fff_0000_3fff | halves << 2 & 0x3fff_0000_3fff_0000;
-        let spread = quarters & 0x007f_007f_007f_007f | quarters << 1 & 0x7f00_7f00_7f00_7f00;
-        let bytes = number.ilog2() as usize / 7 + 1;
-        let target = &mut self.buffer[self.end..][..10];
-        if bytes <= 8 {
-            target[..8].copy_from_slice(&(spread | CONTINUE >> (72 - 8 * bytes)).to_le_bytes());
-        } else {
-            target[..8].copy_from_slice(&(spread | CONTINUE).to_le_bytes());
-            // Bit 63 doubles as the continuation bit of the ninth byte.
-            target[8..].copy_from_slice(&[(number >> 56) as u8, 1]);
-        }
-        self.end += bytes;
+        self.star = StarId(u16::try_from(first & !BATCH).map_err(|_| INVALID)?);
+        self.writes = self.take(second)?;
+        self.next_write()
     }
 
-    #[inline(always)]
-    fn put_str(&mut self, text: &str) {
-        self.put_varint(text.len() as u64);
-        self.buffer[self.end..][..text.len()].copy_from_slice(text.as_bytes());
-        self.end += text.len();
+    fn next_write(&mut self) -> Result<(Record<'b>, &'b [u8]), String> {
+        let crate::record::Record { stamp, write } = crate::record::decode(&mut self.writes).ok_or(INVALID)?;
+        let (head, value) = write.unzip();
+        Ok((Record::Star(self.star, Change::Ready(stamp, head.map(Into::into))), value.unwrap_or_default()))
+    }
+
+    fn take(&mut self, bytes: u32) -> Result<&'b [u8], &'static str> {
+        self.frames.split_off(..bytes as usize).ok_or("a batch ends in the middle of a record")
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use star_core::{
-        ids::{ClientId, ServerId, Version, WriteId},
-        key::Key,
-        store::Modified,
-    };
-
-    use super::*;
-
-    #[test]
-    fn the_fast_encoder_matches_postcard() {
-        let id = WriteId { origin: ServerId(2), number: (7 << 60) + 3 };
-        let counted = |number| {
-            let client = ClientId { born: number, draw: number };
-            RequestId::Counted { client, number: number / 3, behind: number % 200 }
-        };
-        let plain = WriteHead {
-            id,
-            request_id: counted(300),
-            key: Key::new("a key"),
-            operation: Operation::Set(StoredEncoding::Raw),
-            condition: Condition::Always,
-            value_bytes: 5,
-            behind: 0,
-            modified: Modified::NONE,
-            uses_reserve: false,
-            pass_on: PassOn::No,
-        };
-        let mut heads = vec![None, Some(plain.clone())];
-        let mut with = |change: &dyn Fn(&mut WriteHead)| {
-            let mut head = plain.clone();
-            change(&mut head);
-            heads.push(Some(head));
-        };
-        with(&|head| head.operation = Operation::Set(StoredEncoding::Json));
-        with(&|head| head.operation = Operation::Set(StoredEncoding::Extended));
-        with(&|head| head.operation = Operation::Delete);
-        with(&|head| {
-            head.value_bytes = u32::MAX;
-            head.behind = u32::MAX;
-            head.uses_reserve = true;
-        });
-        with(&|head| head.request_id = counted(u64::MAX));
-        with(&|head| head.request_id = RequestId::Unnamed);
-        with(&|head| head.request_id = RequestId::Text("mine".into()));
-        with(&|head| head.condition = Condition::IfVersion(Version(3)));
-        with(&|head| head.pass_on = PassOn::OtherChain(1));
-        with(&|head| head.key = Key::new("x".repeat(1000)));
-        for bits in 0..64 {
-            for number in [1 << bits, u64::MAX >> bits, 0xd1b5_4a32_9e37_79b9 >> bits] {
-                with(&|head| head.request_id = counted(number));
-            }
-        }
-        let version = Version(u64::MAX / 2);
-        let outcomes = [Outcome::Written(version), Outcome::Conflict(version), Outcome::NotFound, Outcome::NoSpace];
-        for (head, outcome, repeat) in heads
-            .iter()
-            .flat_map(|head| outcomes.map(|outcome| [(head, outcome, false), (head, outcome, true)]))
-            .flatten()
-        {
-            for star in [0, 127, 128, 1023].map(StarId) {
-                let stamp = Stamp { write: id, outcome, repeat };
-                let mut encoded = Vec::new();
-                let mut expected = Vec::new();
-                put_ready(star, &stamp, head.as_ref(), &mut encoded);
-                to_postcard(&Record::Star(star, Change::Ready(stamp, head.as_ref().map(Into::into))), &mut expected);
-                assert_eq!(encoded, expected, "{stamp:?} {head:?}");
-            }
-        }
-    }
-
-    #[test]
-    fn the_largest_field_values_fit_the_buffer() {
-        let id = WriteId { origin: ServerId(u16::MAX), number: u64::MAX };
-        let client = ClientId { born: u64::MAX, draw: u64::MAX };
-        let head = WriteHead {
-            id,
-            request_id: RequestId::Counted { client, number: u64::MAX, behind: u64::MAX },
-            key: Key::new("x".repeat(u16::MAX.into())),
-            operation: Operation::Set(StoredEncoding::Json),
-            condition: Condition::Always,
-            value_bytes: u32::MAX,
-            behind: u32::MAX,
-            modified: Modified::MAX,
-            uses_reserve: true,
-            pass_on: PassOn::No,
-        };
-        let stamp = Stamp { write: id, outcome: Outcome::Written(Version(u64::MAX)), repeat: false };
-        let mut encoded = vec![1];
-        let mut expected = vec![1];
-        put_ready(StarId(u16::MAX), &stamp, Some(&head), &mut encoded);
-        to_postcard(&Record::Star(StarId(u16::MAX), Change::Ready(stamp, Some((&head).into()))), &mut expected);
-        assert_eq!(encoded, expected);
-    }
-}
+const INVALID: &str = "a record has invalid contents";

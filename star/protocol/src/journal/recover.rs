@@ -6,14 +6,15 @@ use star_core::{
     ClusterState,
     ids::{Incarnation, StarId},
     key::Key,
-    message::from_postcard,
     note::cluster_mark,
     store::Store,
     time::Time,
     view::Replayed,
 };
 
-use super::{Change, NoEffects, Record, RecoverError, position::Position, replay::StarReplay, snapshot::SnapshotId};
+use super::{
+    Change, NoEffects, Record, RecoverError, decode_all, position::Position, replay::StarReplay, snapshot::SnapshotId,
+};
 use crate::{config::NodeConfig, node::StarNode};
 
 /// The server-wide information that was read from a journal.
@@ -102,7 +103,7 @@ impl<S: Store> StarNode<S> {
             replica.finish_replay(cx);
             recovered.logs.extend(replays.next().map(|replay| (replica.star, replay.finish(replica, cx))));
         });
-        node.shared.own_bytes = 0;
+        node.shared.own.bytes = 0;
         node.shared.is_replaying = false;
         node.store.set_lease(Time::ZERO);
         node.begin_journal(&recovered.runs[recovered.runs.len().saturating_sub(REPEATED_INCARNATIONS)..]);
@@ -119,11 +120,11 @@ impl<S: Store> StarNode<S> {
     }
 
     /// Applies the state in a snapshot. Returns its position, if it has one.
-    fn redo_snapshot(&mut self, mut state: &[u8], recovered: &mut Recovered) -> Result<Option<Position>, RecoverError> {
+    fn redo_snapshot(&mut self, state: &[u8], recovered: &mut Recovered) -> Result<Option<Position>, RecoverError> {
         let mut position = None;
         let mut no_effects = NoEffects;
-        while !state.is_empty() {
-            match next_record(&mut state)? {
+        for record in decode_all(state) {
+            match record? {
                 (Record::Run(incarnation), _) => recovered.redo_incarnation(incarnation),
                 (Record::Cluster(cluster), _) => recovered.redo_cluster(&cluster)?,
                 (Record::Star(star, change), value) => {
@@ -142,15 +143,13 @@ impl<S: Store> StarNode<S> {
 
     fn redo_batch<'b>(
         &mut self,
-        mut batch: &'b [u8],
+        batch: &'b [u8],
         recovered: &mut Recovered,
         replays: &mut [StarReplay<'b>],
     ) -> Result<(), RecoverError> {
-        while !batch.is_empty() {
-            let mut records = Vec::with_capacity(PREFETCH_RECORDS);
-            while !batch.is_empty() && records.len() < PREFETCH_RECORDS {
-                records.push(next_record(&mut batch)?);
-            }
+        let mut batch = decode_all(batch).peekable();
+        while batch.peek().is_some() {
+            let records = batch.by_ref().take(PREFETCH_RECORDS).collect::<Result<Vec<_>, _>>()?;
             self.store.expect(records.iter().filter_map(|(record, _)| key_of(record)));
             for (record, value) in records {
                 self.redo_record(record, value, recovered, replays)?;
@@ -220,25 +219,9 @@ fn sort_snapshots<'b>(snapshots: impl Iterator<Item = &'b [u8]>) -> Result<Vec<&
 }
 
 /// Returns the star and the id of a snapshot.
-pub(super) fn snapshot_id(mut snapshot: &[u8]) -> Result<(StarId, SnapshotId), RecoverError> {
-    match next_record(&mut snapshot)?.0 {
-        Record::Star(star, Change::Snapshot(id)) => Ok((star, id)),
+pub(super) fn snapshot_id(snapshot: &[u8]) -> Result<(StarId, SnapshotId), RecoverError> {
+    match decode_all(snapshot).next().transpose()? {
+        Some((Record::Star(star, Change::Snapshot(id)), _)) => Ok((star, id)),
         _ => Err(RecoverError::Damaged("a snapshot does not begin with its log position".to_owned())),
-    }
-}
-
-pub(super) fn next_record<'b>(batch: &mut &'b [u8]) -> Result<(Record<'b>, &'b [u8]), RecoverError> {
-    let truncated = || RecoverError::Damaged("a batch ends in the middle of a record".to_owned());
-    let (lengths, rest) = batch.split_at_checked(8).ok_or_else(truncated)?;
-    let length =
-        |at: usize| u32::from_le_bytes([lengths[at], lengths[at + 1], lengths[at + 2], lengths[at + 3]]) as usize;
-    let (head, rest) = rest.split_at_checked(length(0)).ok_or_else(truncated)?;
-    let (value, rest) = rest.split_at_checked(length(4)).ok_or_else(truncated)?;
-    *batch = rest;
-    let record: Record<'_> = from_postcard(head).map_err(RecoverError::Damaged)?;
-    if record.is_valid() {
-        Ok((record, value))
-    } else {
-        Err(RecoverError::Damaged("a record has invalid contents".to_owned()))
     }
 }

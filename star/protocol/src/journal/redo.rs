@@ -1,9 +1,8 @@
 //! Redo: applies each write-ahead log record to a replica during recovery, and leaves the replica ready to rejoin when the replay ends.
 
 use star_core::{
-    View,
     ids::{Epoch, Seq},
-    store::{Hint, ValueRef, prelude::*},
+    store::{ValueRef, prelude::*},
 };
 
 use super::{Change, CopiedValues, JournalBug, JournalProgress};
@@ -23,9 +22,7 @@ impl Replica {
                     self.disk.journaled.taken_over = epoch;
                     self.disk.tally.order = epoch;
                 }
-                self.view.epoch = epoch;
-                self.view.founded = founded;
-                self.view.resumed = resumed.map(|resumed| resumed.0);
+                self.view.set_epochs(epoch, founded, resumed.map(|resumed| resumed.0));
             }
             Change::Anew => self.begin_anew(cx),
             Change::CutAfter(keep) => self.discard_after(cx, keep),
@@ -54,7 +51,7 @@ impl Replica {
         let dirty: Vec<_> = self.dirty.keys().cloned().collect();
         self.cut_log_after(cx, keep);
         self.buffer.ids_where(|write| write.seq.is_none()).into_iter().for_each(|id| self.drop_write(cx, id));
-        dirty.iter().filter(|key| !self.dirty.contains_key(*key)).for_each(|key| cx.store.mark_clean(key));
+        dirty.iter().filter(|key| !self.dirty.contains_key(key)).for_each(|key| cx.store.mark_clean(key));
     }
 
     /// Makes a recorded write ready again. A `reference` stands for its value.
@@ -76,35 +73,22 @@ impl Replica {
                 cx.shared.counters.no_space += u64::from(place.is_err());
                 place.ok()
             });
-            self.buffer.insert(Buffered {
-                received_bytes: head.value_bytes,
-                head,
-                place,
-                seq: None,
-                hint: Hint::default(),
-                epoch: self.view.epoch,
-                // The client's connection ended with the incarnation that accepted the write.
-                is_own: false,
-                asker: None,
-                said_at: cx.now,
-                repeats: 0,
-            });
+            // It counts as another server's, because its client's connection ended with the incarnation that accepted it.
+            self.buffer.insert(Buffered::new(head, place, self.view.epoch, cx.now));
         }
         self.disk.journaled.taken_over = self.view.epoch;
         self.disk.tally.order = self.view.epoch;
         self.add_stamp(stamp);
-        if self.make_ready(cx, self.ready.next(), &stamp) {
-            self.ready = self.ready.next();
-        }
+        self.make_ready(cx, &stamp);
     }
 
     /// Ends the replay. The replica then waits for a view that is newer than any of an earlier incarnation.
     pub(super) fn finish_replay(&mut self, cx: &mut Context<'_, impl Io>) {
         if cx.config.has_bug(JournalBug::ReadyNotInJournal) {
-            self.redo(cx, Change::CutAfter(self.committed), &[]);
+            self.redo(cx, Change::CutAfter(self.order.committed()), &[]);
         }
         if cx.config.has_bug(JournalBug::ReadyTakenForCommitted) {
-            self.commit_to(cx, self.ready);
+            self.commit_to(cx, self.order.ready());
         }
         if cx.config.has_bug(JournalBug::ResultsNotInJournal) {
             self.sessions = Sessions::default();
@@ -120,14 +104,14 @@ impl Replica {
             self.copy.learner.forget_position();
         }
         self.copy.learner.end_replay();
-        let View { star, mut epoch, founded, resumed, .. } = self.view;
+        self.view.forget_members();
         if cx.config.has_bug(JournalBug::SameEpochAgain) {
-            epoch = Epoch(epoch.0.saturating_sub(1));
+            self.view.set_epochs(Epoch(self.view.epoch.0.saturating_sub(1)), self.view.founded, self.view.resumed);
         }
-        self.view = View { star, epoch, founded, resumed, ..View::default() };
         let taken_over = self.disk.journaled.taken_over;
-        self.disk.journaled = JournalProgress { committed: self.committed, taken_over, ..JournalProgress::default() };
-        self.missing.clear();
+        self.disk.journaled =
+            JournalProgress { committed: self.order.committed(), taken_over, ..JournalProgress::default() };
+        self.buffer.clear_missing();
         cx.store.set_serving(self.star, false);
     }
 }

@@ -22,16 +22,20 @@ use crate::{
 pub(crate) type CopiedValues = BTreeMap<u32, ValueRef>;
 
 impl Journal {
-    /// Records that a star's next write is ready, with a reference to its value. Returns false if the store cannot give one.
+    /// Records that a star's next write is ready, if that is too large for a batch. Returns whether the record has a reference.
     #[cold]
-    pub(super) fn ready_by_reference(
+    pub(super) fn ready_large(
         &mut self,
         store: &mut impl Store,
         star: StarId,
         stamp: &Stamp,
         write: &Buffered,
     ) -> bool {
-        let Some(reference) = write.place.and_then(|place| store.log_placed(place)) else { return false };
+        let place = write.place.filter(|_| write.head.value_bytes as usize >= REFERENCED_BYTES_MIN);
+        let Some(reference) = place.and_then(|place| store.log_placed(place)) else {
+            self.add(&Record::Star(star, Change::Ready(*stamp, Some((&write.head).into()))), write.value(store));
+            return false;
+        };
         self.add(&Record::Star(star, Change::ReadyByReference(*stamp, (&write.head).into(), reference)), &[]);
         true
     }

@@ -167,7 +167,7 @@ impl<'b> StarReplay<'b> {
     ) -> Result<(), RecoverError> {
         if !replica.load_referenced(cx)? {
             replica.add_tail(cx.store, &mut self.collector.salvaged);
-            replica.discard_after(cx, replica.committed);
+            replica.discard_after(cx, replica.order.committed());
             self.mode = Mode::Collecting;
         }
         self.collector.salvaged.load_uncommitted(cx.store)

@@ -61,17 +61,17 @@ impl State {
 impl Replica {
     pub(super) fn state(&self, config: &NodeConfig) -> State {
         // Results of later requests that came by catch-up have no position in this server's order yet.
-        let last = if self.ready == self.committed { Seq(u64::MAX) } else { self.committed };
+        let last = if self.order.ready() == self.order.committed() { Seq(u64::MAX) } else { self.order.committed() };
         let mut remembered = self.sessions.changes(Seq(0), last, usize::MAX);
         if config.has_bug(JournalBug::SnapshotLacksResults) {
             remembered.clear();
         }
-        let View { epoch, founded, resumed, .. } = self.view;
+        let View { epoch, founded, resumed, .. } = *self.view;
         State {
             epoch,
             founded,
             resumed: resumed.map(StoredResumed),
-            committed: self.committed,
+            committed: self.order.committed(),
             version_floor: self.version_floor,
             goal: self.copy.learner.goal(),
             remembered: remembered.iter().map(|(_, change)| change.to_remembered().into()).collect(),
@@ -81,9 +81,7 @@ impl Replica {
 
     /// Restores the state of a snapshot whose objects are already in the store.
     pub(super) fn redo_state(&mut self, cx: &mut Context<'_, impl Io>, state: State) {
-        self.view.epoch = state.epoch;
-        self.view.founded = state.founded;
-        self.view.resumed = state.resumed.map(|resumed| resumed.0);
+        self.view.set_epochs(state.epoch, state.founded, state.resumed.map(|resumed| resumed.0));
         self.restore_state(cx, state);
     }
 
@@ -123,7 +121,7 @@ impl<S: Store> StarNode<S> {
         state.add(&Record::Run(cx.config.incarnation), &[]);
         state.cluster(&cluster);
         state.add(&Record::Star(star, Change::State(Box::new(replica.state(cx.config)))), &[]);
-        for (_, stamp) in replica.log.iter_after(replica.committed).take_while(|(seq, _)| *seq <= replica.ready) {
+        for (_, stamp) in replica.order.iter_ready() {
             let write = replica.buffer.get(&stamp.write).filter(|_| stamp.is_remembered());
             state.ready(cx.store, star, stamp, write);
         }

@@ -1,6 +1,6 @@
 //! The stored forms of the types that servers also send to each other.
 //!
-//! A [record](super::record) is encoded only through these, so a change of a message cannot change a log or a snapshot. Numbers and keys
+//! A [record](super::record) is encoded only through these or as in a batch, so no other message can change a log or a snapshot. Numbers and keys
 //! need no such form. A type named `…Format` is a [remote definition](https://serde.rs/remote-derive.html): it fixes the order of the
 //! fields and variants, and stops compiling when the original changes. Postcard stores no names, so never reorder anything here.
 
@@ -55,8 +55,7 @@ const _: () = assert!(WriteHead::BEHIND_LIMIT <= BEHIND_MASK && TIME_SHIFT + Mod
 
 /// Packs three fields of a write into one word. Bit 63 is `uses_reserve`. If bit 62 is set, bits 20 to 61 are `modified`, and the lower
 /// ones `behind`. Otherwise the write has no time, and all lower bits are `behind`.
-#[inline]
-pub(super) fn pack(head: &WriteHead) -> u64 {
+fn pack(head: &WriteHead) -> u64 {
     let reserve = if head.uses_reserve { USES_RESERVE } else { 0 };
     if head.modified == Modified::NONE {
         return reserve | head.distance().min(HAS_TIME - 1);
@@ -69,6 +68,14 @@ impl<'a> From<&'a WriteHead> for StoredWrite<'a> {
         let WriteHead { id, operation, condition, value_bytes, pass_on, .. } = *head;
         let (request_id, key) = (head.request_id.clone(), Cow::Borrowed(&head.key));
         Self { id, request_id, key, operation, condition, value_bytes, packed: pack(head), pass_on }
+    }
+}
+
+impl From<WriteHead> for StoredWrite<'_> {
+    fn from(head: WriteHead) -> Self {
+        let packed = pack(&head);
+        let WriteHead { id, request_id, key, operation, condition, value_bytes, pass_on, .. } = head;
+        Self { id, request_id, key: Cow::Owned(key), operation, condition, value_bytes, packed, pass_on }
     }
 }
 

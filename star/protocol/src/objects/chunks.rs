@@ -119,7 +119,7 @@ impl Replica {
 
     /// Continues a collection that waits for keys from the disk.
     pub(crate) fn continue_collection(&mut self, cx: &mut Context<'_, impl Io>) {
-        let has_capacity = self.log.last().0 - self.committed.0 < super::UNCOMMITTED_MAX;
+        let has_capacity = self.order.last().0 - self.order.committed().0 < super::UNCOMMITTED_MAX;
         if std::mem::take(&mut self.collector.awaits_keys) && has_capacity && self.can_delete(cx) {
             self.collect_chunks(cx, false);
             self.advance(cx);

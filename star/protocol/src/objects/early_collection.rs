@@ -57,7 +57,7 @@ impl Replica {
         if !is_enabled(cx) || cx.config.has_bug(ObjectBug::ReadersNotRecorded) {
             return;
         }
-        let leads = self.leads(cx.me());
+        let leads = self.view.is_leader();
         let interval = cx.config.garbage_delay / REPORTS_PER_DELAY;
         let is_due = |at: Option<Time>| leads || at.is_none_or(|at| cx.now.since(at) >= interval);
         let readers = &mut self.collector.readers;
@@ -77,7 +77,7 @@ impl Replica {
 
     /// Handles a member's report of a reader.
     pub(crate) fn on_reader(&mut self, cx: &mut Context<'_, impl Io>, key: Option<&Key>) {
-        if self.installed && self.leads(cx.me()) {
+        if self.installed && self.view.is_leader() {
             let known = key.filter(|key| fetch_key(cx.store, key, false) == Availability::Ready);
             self.record_reader(cx, known);
         }
@@ -112,11 +112,11 @@ impl Replica {
         collector
             .unread
             .extend(cx.store.catalog(self.star).released_after(seen).filter(|run| !collector.readers.may_read(*run)));
-        let last = self.log.last();
-        if !self.collector.unread.is_empty() && last.0 - self.committed.0 < super::UNCOMMITTED_MAX {
+        let last = self.order.last();
+        if !self.collector.unread.is_empty() && last.0 - self.order.committed().0 < super::UNCOMMITTED_MAX {
             self.collect_chunks(cx, false);
         }
-        if self.log.last() > last {
+        if self.order.last() > last {
             self.advance(cx);
         }
     }

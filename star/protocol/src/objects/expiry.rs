@@ -91,7 +91,7 @@ impl Replica {
         }
         let due = catalog
             .due(cx.shared.wall_clock.time(cx.now, cx.config).reached_ms)
-            .filter(|key| !self.dirty.contains_key(*key));
+            .filter(|key| !self.dirty.contains_key(key));
         for key in due.take(DELETES_PER_TICK).cloned().collect::<Vec<_>>() {
             if self.can_delete(cx) && fetch_key(cx.store, &key, true) == Availability::Ready {
                 self.expire(cx, key);

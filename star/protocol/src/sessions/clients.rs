@@ -44,6 +44,12 @@ pub(super) fn origin(server: ServerId) -> ClientId {
     ClientId { born: u64::MAX, draw: server.0.into() }
 }
 
+#[cold]
+fn add_window(windows: &mut Map<ClientId, Window>, client: ClientId) -> &mut Window {
+    windows.entry(client).or_default()
+}
+
+#[inline]
 fn is_typed(client: ClientId) -> bool {
     client.born <= ClientId::BORN_MAX
 }
@@ -58,15 +64,17 @@ impl Window {
     #[inline]
     fn place(&self, number: u64) -> Result<usize, usize> {
         if number > self.highest {
-            return Err(self.results.len());
+            Err(self.results.len())
+        } else if self.results.get(self.next).is_some_and(|done| done.number == number) {
+            Ok(self.next)
+        } else {
+            self.search(number)
         }
-        if self.results.get(self.next).is_some_and(|done| done.number == number) {
-            return Ok(self.next);
-        }
-        match self.results.back() {
-            Some(last) if last.number >= number => self.results.binary_search_by_key(&number, |done| done.number),
-            _ => Err(self.results.len()),
-        }
+    }
+
+    #[inline(never)]
+    fn search(&self, number: u64) -> Result<usize, usize> {
+        self.results.binary_search_by_key(&number, |done| done.number)
     }
 
     #[inline]
@@ -108,8 +116,12 @@ impl Clients {
         if is_known || is_accepted(client, &self.evicted, seq()) { Standing::New } else { Standing::Forgotten }
     }
 
+    #[inline]
     pub(super) fn insert(&mut self, Counted { client, number, .. }: Counted, seq: Seq, outcome: Outcome) {
-        let window = self.windows.entry(client).or_default();
+        let window = match self.windows.get_mut(&client) {
+            Some(window) => window,
+            None => add_window(&mut self.windows, client),
+        };
         if let (Err(place), true) = (window.place(number), number >= window.lowest && seq > window.last) {
             window.insert(place, DoneNumber { number, seq, outcome });
         }
@@ -129,9 +141,13 @@ impl Clients {
         }
     }
 
+    #[inline]
     pub(super) fn settle(&mut self, counted: Counted, seq: Seq, outcome: Outcome, max: usize) {
         let Counted { client, number, lowest } = counted;
-        let window = self.windows.entry(client).or_default();
+        let window = match self.windows.get_mut(&client) {
+            Some(window) => window,
+            None => add_window(&mut self.windows, client),
+        };
         if window.last == Seq(0) && !is_accepted(client, &self.evicted, seq) {
             return self.evict_at_once(client, seq);
         }
@@ -173,6 +189,7 @@ impl Clients {
 
     /// Forgets the clients that have been silent longest until at most `keep` results are left. Many at a time, because
     /// to find them takes a look at all.
+    #[cold]
     fn evict(&mut self, keep: usize) {
         let typed = self.windows.iter().filter(|(client, window)| is_typed(**client) && window.last > Seq(0));
         let mut silent: Vec<(Seq, ClientId)> = typed.map(|(client, window)| (window.last, *client)).collect();

@@ -72,6 +72,7 @@ pub struct Counted {
 }
 
 impl Counted {
+    #[inline]
     fn new(client: ClientId, number: u64, behind: u64) -> Self {
         Self { client, number, lowest: number.saturating_sub(behind) }
     }
@@ -175,6 +176,7 @@ impl Sessions {
 
     /// The write at `seq` is committed: forgets what its client says it may, and who has been silent longest, as long as
     /// there are more than `max` results.
+    #[inline]
     pub fn settle<'a>(&mut self, seq: Seq, name: impl Into<Name<'a>>, outcome: Outcome, max: usize) {
         if let Name::Counted(counted) = name.into() {
             self.clients.settle(counted, seq, outcome, max);

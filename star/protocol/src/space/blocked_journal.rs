@@ -92,7 +92,7 @@ impl Replica {
     }
 
     fn blocking_member(&self, cx: &Context<'_, impl Io>) -> Option<ServerId> {
-        let timeout = if self.peers.is_empty() { ALONE_TIMEOUT } else { LEAVE_TIMEOUT };
+        let timeout = if self.view.peers().is_empty() { ALONE_TIMEOUT } else { LEAVE_TIMEOUT };
         let is_blocked = cx.store.journal_blocked_since().is_some_and(|since| cx.now.since(since) >= timeout);
         let peer = self.space.blockage.notice.filter(|(_, expiry)| cx.now < *expiry).map(|(peer, _)| peer);
         is_blocked.then(|| cx.me()).or(peer).filter(|member| self.view.is_member(*member))
@@ -109,7 +109,7 @@ impl Replica {
     /// Returns whether no write that is uncommitted here can be committed elsewhere, because this server has not acked it.
     /// The committed objects are then the latest ones.
     fn has_all_committed(&self, cx: &Context<'_, impl Io>) -> bool {
-        self.installed && self.committed >= self.promised(cx.config) && self.refuse_service(cx).is_none()
+        self.installed && self.order.committed() >= self.promised(cx.config) && self.refuse_service(cx).is_none()
     }
 
     /// Serves the reads and lists that wait from the committed objects where that is linearizable, and refuses the others.

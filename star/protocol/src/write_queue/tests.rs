@@ -45,7 +45,7 @@ fn queued_writes_commit_within_the_share_and_without_a_tick() {
         let mut cluster = cluster(servers, |_| {});
         (0..servers as u16).for_each(|origin| cluster.write(origin, 50));
         while cluster.deliver(false).is_some() {
-            assert!(cluster.nodes.iter().all(|node| node.shared.own_values <= 2));
+            assert!(cluster.nodes.iter().all(|node| node.shared.own.values <= 2));
         }
         assert_eq!(cluster.written, 50 * servers);
         assert!(cluster.nodes.iter().all(|node| node.check().is_ok() && node.shared.write_queue.bytes() == 0));

@@ -83,8 +83,12 @@ struct Slab {
 
 impl Slab {
     /// The first free block, and its word of the map.
+    #[inline]
     fn first_free(&self) -> Option<(usize, usize)> {
-        let word = (usize::from(self.first_word)..MAP_WORDS).find(|word| self.map[*word] != u64::MAX)?;
+        let mut word = usize::from(self.first_word);
+        while *self.map.get(word)? == u64::MAX {
+            word += 1;
+        }
         Some((word, word * 64 + self.map[word].trailing_ones() as usize))
     }
 }
@@ -126,6 +130,7 @@ impl Allocator {
     }
 
     /// Bytes that are not in use; they may be in pieces.
+    #[inline]
     pub(crate) fn free_bytes(&self) -> u64 {
         self.limit_bytes.saturating_sub(self.used_bytes)
     }
@@ -146,6 +151,7 @@ impl Allocator {
     }
 
     /// The most bytes that may be in use.
+    #[inline]
     pub(crate) fn limit_bytes(&self) -> u64 {
         self.limit_bytes
     }
@@ -156,11 +162,22 @@ impl Allocator {
     }
 
     /// Room for a block, or None where there is none in one piece.
+    #[inline]
     pub(crate) fn allocate(&mut self, bytes: usize) -> Option<usize> {
-        if self.free_bytes() < bytes as u64 { None } else { self.allocate_beyond_limit(bytes) }
+        if self.free_bytes() < bytes as u64 {
+            return None;
+        }
+        if let Some(class) = class_of(bytes)
+            && self.classes[class].first != NONE
+        {
+            self.used_bytes += CLASS_BYTES[class] as u64;
+            return Some(self.take_block(self.classes[class].first, None));
+        }
+        self.allocate_beyond_limit(bytes)
     }
 
     /// Allocates without regard to the limit, for a block that replaces a larger one.
+    #[inline(never)]
     pub(crate) fn allocate_beyond_limit(&mut self, bytes: usize) -> Option<usize> {
         let offset = match self.try_allocate(bytes) {
             Some(offset) => offset,
@@ -192,6 +209,7 @@ impl Allocator {
     }
 
     /// The block that is given away next for so many bytes, if they are few and no page has to be taken for it.
+    #[inline]
     pub(crate) fn next(&self, bytes: usize) -> Option<usize> {
         let class = class_of(bytes)?;
         let slab = self.slabs.get(self.classes[class].first as usize)?;
@@ -262,15 +280,12 @@ impl Allocator {
     }
 
     /// Gives a block's room back. `bytes` as it was asked for.
+    #[inline]
     pub(crate) fn free(&mut self, offset: usize, bytes: usize) {
         let Some(class) = class_of(bytes) else {
-            let (unit, bytes) = ((offset / UNIT_BYTES) as u64, offset % UNIT_BYTES + bytes);
-            self.used_bytes -= rounded(bytes);
-            self.large.remove(&unit);
-            self.aligned.remove(&unit);
-            return self.give(unit, units(bytes));
+            return self.free_large(offset, bytes);
         };
-        self.used_bytes -= rounded(bytes);
+        self.used_bytes -= CLASS_BYTES[class] as u64;
         let index = self.slab_of_page[offset / PAGE_BYTES];
         let was_full = self.slabs[index as usize].used == self.slabs[index as usize].blocks;
         if was_full && !self.mixed.is_empty() && self.set_mixed(offset / PAGE_BYTES, offset % PAGE_BYTES, None) {
@@ -305,6 +320,16 @@ impl Allocator {
         }
     }
 
+    #[inline(never)]
+    fn free_large(&mut self, offset: usize, bytes: usize) {
+        let (unit, bytes) = ((offset / UNIT_BYTES) as u64, offset % UNIT_BYTES + bytes);
+        self.used_bytes -= rounded(bytes);
+        self.large.remove(&unit);
+        self.aligned.remove(&unit);
+        self.give(unit, units(bytes));
+    }
+
+    #[inline]
     fn take_block(&mut self, index: u32, wanted: Option<usize>) -> usize {
         let slab = &mut self.slabs[index as usize];
         let class = usize::from(slab.class);
@@ -348,12 +373,14 @@ impl Allocator {
         index
     }
 
+    #[cold]
     fn end_slab(&mut self, class: usize, index: u32) {
         self.unlist(class, index);
         self.give_page(index);
     }
 
     /// Gives back the page of a slab that is in no list.
+    #[cold]
     fn give_page(&mut self, index: u32) {
         let page = self.slabs[index as usize].page as usize;
         self.slab_of_page[page] = NONE;
@@ -374,6 +401,7 @@ impl Allocator {
         any
     }
 
+    #[inline]
     fn list(&mut self, class: usize, index: u32) {
         let first = std::mem::replace(&mut self.classes[class].first, index);
         self.slabs[index as usize].before = NONE;
@@ -383,6 +411,7 @@ impl Allocator {
         }
     }
 
+    #[inline]
     fn unlist(&mut self, class: usize, index: u32) {
         let Slab { before, after, .. } = self.slabs[index as usize];
         match before {
@@ -400,6 +429,7 @@ fn units(bytes: usize) -> u64 {
 }
 
 /// What a block takes of the area.
+#[inline]
 fn rounded(bytes: usize) -> u64 {
     class_of(bytes).map_or_else(|| units(bytes) * UNIT_BYTES as u64, |class| CLASS_BYTES[class] as u64)
 }

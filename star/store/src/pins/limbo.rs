@@ -18,6 +18,8 @@ pub(crate) struct Limbo {
     table: PinTable,
     geometry: Geometry,
     blocks: Vec<Block>,
+    /// Small blocks that the current run of commits has replaced, and whose pins are not checked yet.
+    retired: Vec<Block>,
     /// Blocks given back since the waiting ones were looked at.
     since: usize,
 }
@@ -27,7 +29,13 @@ const LOOK_EVERY: usize = 64;
 
 impl Limbo {
     pub(crate) fn new(geometry: &Geometry) -> Self {
-        Self { table: PinTable::of_file(geometry), geometry: *geometry, blocks: Vec::new(), since: 0 }
+        Self {
+            table: PinTable::of_file(geometry),
+            geometry: *geometry,
+            blocks: Vec::new(),
+            retired: Vec::new(),
+            since: 0,
+        }
     }
 
     /// Blocks that wait.
@@ -51,6 +59,31 @@ impl Limbo {
         let pins = self.pins(memory);
         self.blocks.extend(blocks.extract_if(.., |block| pins.protects(memory, *block)));
         blocks
+    }
+
+    /// Takes a block that no bucket names any more. It must be too small for a chunk that readers map.
+    #[inline]
+    pub(crate) fn retire(&mut self, block: Block) {
+        self.retired.push(block);
+    }
+
+    /// Keeps the retired blocks that are pinned. [`Self::pop_retired`] then returns the others.
+    pub(crate) fn keep_pinned_retired(&mut self, memory: &Memory) {
+        if self.retired.is_empty() {
+            return;
+        }
+        self.since += self.retired.len();
+        let mut pinned = Vec::new();
+        self.table.scan(memory, |_, at| pinned.push(at));
+        if !pinned.is_empty() {
+            pinned.sort_unstable();
+            self.blocks.extend(self.retired.extract_if(.., |block| pinned.binary_search(&block.at).is_ok()));
+        }
+    }
+
+    #[inline]
+    pub(crate) fn pop_retired(&mut self) -> Option<Block> {
+        self.retired.pop()
     }
 
     /// Keeps a block that a pin protects.
@@ -101,6 +134,7 @@ impl Limbo {
     }
 
     /// Whether enough was given back for another look at what waits; so each look costs a write little.
+    #[inline]
     pub(crate) fn is_due(&self) -> bool {
         !self.blocks.is_empty() && self.since >= LOOK_EVERY.max(self.blocks.len())
     }

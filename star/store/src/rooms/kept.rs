@@ -137,15 +137,18 @@ impl Rooms {
     }
 
     /// The block of a room that this life of the server gave, as it was made.
+    #[inline]
     pub(crate) fn block_at(&self, block_at: usize) -> Option<Block> {
         Some(self.kept.get(&block_at)?.created.as_ref()?.block)
     }
 
     /// Whether a producer may be writing to the block, or it is being sent.
+    #[inline]
     pub(crate) fn holds(&self, block_at: usize) -> bool {
         self.kept.contains_key(&block_at)
     }
 
+    #[inline]
     pub(crate) fn at(&mut self, block_at: usize) -> Option<&mut Kept> {
         self.kept.get_mut(&block_at)
     }
@@ -165,6 +168,7 @@ impl Rooms {
     }
 
     /// The open room whose value these very bytes are.
+    #[inline]
     pub(crate) fn of_value(&mut self, memory: &Memory, value: &[u8]) -> Option<&mut Kept> {
         let value_at = memory.offset_of(value)?;
         let room = self.kept.range_mut(..=value_at).next_back()?.1;

@@ -30,6 +30,7 @@ pub struct Pinned {
 
 impl MappedStore {
     /// Whether the index has room for one more value that is placed.
+    #[inline]
     pub(super) fn has_entry_for(&mut self, key: &Key) -> bool {
         self.reserve_entries(self.placed)
             || self.index.has_room_for_mark(self.placed) && self.find(key).is_some()
@@ -37,11 +38,13 @@ impl MappedStore {
     }
 
     /// Returns whether evicting other keys has made space for one more entry.
+    #[cold]
     pub(super) fn evict_keys_for_entry(&mut self, key: &Key) -> bool {
         self.evict_keys_for(key, |store| store.index.has_room_for_key(store.placed).then_some(())).is_some()
     }
 
     /// A block for a value that comes now.
+    #[inline(always)]
     pub(super) fn place_block(
         &mut self,
         key: &Key,
@@ -55,7 +58,7 @@ impl MappedStore {
     }
 
     /// Implements [`Self::place_block`] once the index is known to have an entry for the key.
-    #[inline]
+    #[inline(always)]
     pub(super) fn place_with_entry(
         &mut self,
         key: &Key,
@@ -71,6 +74,7 @@ impl MappedStore {
         Ok(block)
     }
 
+    #[inline(always)]
     pub(super) fn new_block(
         &mut self,
         key: &Key,
@@ -82,23 +86,23 @@ impl MappedStore {
         if let Some(next) = self.allocator.next(shape.total()) {
             self.memory.prefetch(self.geometry.area_at + next, shape.total().min(FETCHED_BYTES));
         }
-        Ok(Block::create(&self.memory, at, key, encoding, shape))
+        Ok(self.memory.with_alias(|memory| Block::create(memory, at, key, encoding, shape)))
     }
 
     /// Returns the file offset for a new block. It evicts or moves other blocks if it must.
-    #[inline]
+    #[inline(always)]
     pub(super) fn allocate_block(&mut self, key: &Key, shape: Shape) -> Option<usize> {
         let footprint = Footprint { bytes: shape.total(), is_aligned: is_mapped_chunk(key, shape.value_bytes()) };
-        let span = self.room_for(footprint.span());
-        let span = span.or_else(|| self.evict_keys_for(key, |store| store.allocator.allocate(footprint.span())))?;
+        let span =
+            self.allocator.allocate(footprint.span()).or_else(|| self.allocate_when_full(key, footprint.span()))?;
         Some(self.position_in(span, footprint))
     }
 
-    fn room_for(&mut self, bytes: usize) -> Option<usize> {
-        self.allocator
-            .allocate(bytes)
-            .or_else(|| self.reclaim_and_allocate(bytes, |allocator| allocator.allocate(bytes)))
+    #[cold]
+    fn allocate_when_full(&mut self, key: &Key, bytes: usize) -> Option<usize> {
+        self.reclaim_and_allocate(bytes, |allocator| allocator.allocate(bytes))
             .or_else(|| self.grow_for_replay(bytes).then(|| self.allocator.allocate(bytes))?)
+            .or_else(|| self.evict_keys_for(key, |store| store.allocator.allocate(bytes)))
     }
 
     /// Retries an allocation that has failed: after releasing unpinned blocks, then after evicting or moving values.
@@ -135,6 +139,24 @@ impl MappedStore {
         }
     }
 
+    /// Like [`Self::free_block`], but a small block waits for [`Self::free_retired`].
+    #[inline]
+    pub(super) fn retire(&mut self, block: Block) {
+        if block.shape.value_bytes() < LARGE_BYTES { self.limbo.retire(block) } else { self.free_block(block) }
+    }
+
+    /// Frees the retired blocks. They share one scan of the pins, whose fence waits for all earlier stores.
+    pub(super) fn free_retired(&mut self) {
+        self.limbo.keep_pinned_retired(&self.memory);
+        while let Some(block) = self.limbo.pop_retired() {
+            self.give_back(block);
+        }
+        if self.limbo.is_due() {
+            self.release_pinned();
+        }
+    }
+
+    #[inline]
     pub(super) fn give_back(&mut self, block: Block) {
         if self.tiering.copies.frees_later(block) {
             return;

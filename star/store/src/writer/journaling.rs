@@ -238,8 +238,10 @@ impl store::Journal for MappedStore {
         Notes::new(&self.memory, &self.geometry).set_progress(star, ready, committed);
     }
 
+    #[inline]
     fn note_applying(&mut self, star: StarId, seq: Seq, key: &Key, version: Option<Version>) {
-        Notes::new(&self.memory, &self.geometry).set_applying(star, Applying { seq, key_hash: key.hash(), version });
+        let next = Applying { seq, key_hash: key.hash(), version };
+        self.memory.with_alias(|memory| Notes::new(memory, &self.geometry).set_applying(star, next));
     }
 
     fn note_version_floor(&mut self, star: StarId, version_floor: Version) {

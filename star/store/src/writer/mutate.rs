@@ -1,36 +1,57 @@
 //! Applies writes to the store's hash index: marks a key dirty while a write is in flight, then replaces or removes its object.
 
-use star_core::Key;
 use star_core::store::{Commit, Hint, NoSpace, StoredEncoding};
+use star_core::{
+    Key,
+    object::{is_internal, is_system},
+};
+use star_journal::VALUE_BYTES_MIN;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::MappedStore;
 use crate::{
     block::{Block, LARGE_BYTES, Shape},
     checksum,
-    index::{Index, Slot},
+    index::{Index, Position, Slot},
 };
 
 impl MappedStore {
     /// Marks a key dirty, and adds a slot for it if it has none.
+    #[inline]
     pub(super) fn mark(&mut self, key: &Key, hint: Hint) -> Result<Hint, NoSpace> {
-        let mut found = self.find_at(key, hint);
-        if found.is_none() && !self.cold.is_unused() {
-            self.pin_for_write(key)?;
-            found = self.find(key);
+        let found = self.index.at(&*self.memory, key.hash(), hint);
+        match found.or_else(|| self.search(key).map(|(position, slot, _)| (position, slot))) {
+            Some((position, slot)) => Ok(self.mark_slot(position, slot)),
+            None => self.mark_absent(key),
         }
-        let Some((position, slot, block)) = found else {
-            let has_space = self.index.has_room_for_mark(self.placed)
-                || self.reserve_entries(self.placed)
-                || self.evict_keys_for_entry(key);
-            return if has_space { self.insert_mark(key).map(|()| Hint::default()) } else { Err(self.no_space(0)) };
-        };
-        if block.is_hidden() {
+    }
+
+    #[inline]
+    fn mark_slot(&self, position: Position, slot: Slot) -> Hint {
+        if !slot.has_object()
+            && let block = self.block_in(slot)
+            && block.is_hidden()
+        {
             block.mark_changing(&self.memory, true);
         } else if !slot.is_dirty() {
             Index::replace(&*self.memory, position, slot.with_dirty(true));
         }
-        Ok(self.index.hint(position))
+        self.index.hint(position)
+    }
+
+    /// Marks a key without a slot, which may be on disk.
+    #[inline(never)]
+    fn mark_absent(&mut self, key: &Key) -> Result<Hint, NoSpace> {
+        if !self.cold.is_unused() {
+            self.pin_for_write(key)?;
+            if let Some((position, slot, _)) = self.find(key) {
+                return Ok(self.mark_slot(position, slot));
+            }
+        }
+        let has_space = self.index.has_room_for_mark(self.placed)
+            || self.reserve_entries(self.placed)
+            || self.evict_keys_for_entry(key);
+        if has_space { self.insert_mark(key).map(|()| Hint::default()) } else { Err(self.no_space(0)) }
     }
 
     /// Clears a key's dirty mark, and removes its slot if it has no object.
@@ -48,10 +69,48 @@ impl MappedStore {
         }
     }
 
-    /// Publishes a placed value as the key's object, and records the change for watchers.
-    pub(super) fn replace_object(&mut self, Commit { key, place, version, modified, hint, dirty }: Commit<'_>) {
+    /// Publishes a placed value as the key's object, and records the change for watchers. [`Self::free_retired`] is due.
+    #[inline]
+    pub(super) fn replace_object(&mut self, mut commit: Commit<'_>) {
+        self.before_change(commit.key);
+        if !self.index.is_valid(commit.hint) {
+            commit.hint = self.find(commit.key).map_or_else(Hint::default, |(position, ..)| self.index.hint(position));
+        }
+        if self.overwrite_short(commit).is_none() {
+            self.replace_any(commit);
+        }
+    }
+
+    /// Replaces a short, plain value of an ordinary key by another. No catalog, room or value log knows of those, so this only seals
+    /// the block and stores its slot. Returns `None`, and changes nothing, for any other write.
+    #[inline]
+    fn overwrite_short(&mut self, Commit { key, place, version, modified, hint, dirty }: Commit<'_>) -> Option<()> {
+        let name = key.as_str();
+        if is_internal(name) || is_system(name) || self.rooms.holds(place.0 as usize) {
+            return None;
+        }
+        let (new, old) = self.memory.with_alias(|memory| {
+            let (position, slot) = self.index.at(memory, key.hash(), hint).filter(|(_, slot)| slot.has_object())?;
+            let (new, old) = (Block::known(memory, place.0 as usize), Block::known(memory, slot.block_at()));
+            let is_short = |block: Block| block.encoding().is_some() && block.shape.value_bytes() < VALUE_BYTES_MIN;
+            debug_assert!(old.has_key(memory, name), "no slot has moved");
+            let value_hash = new.noted_hash(memory).filter(|_| is_short(new) && is_short(old))?;
+            new.seal(memory, (version, modified), key.hash(), value_hash);
+            Index::replace(memory, position, Slot::new(key.hash(), new.at, true, dirty));
+            Some((new, old))
+        })?;
+        self.tiering.uncount_block(old, false);
+        self.tiering.count_block(new, false);
+        self.limbo.retire(old);
+        self.set_placed(self.placed - 1);
+        self.journal.note(name, version, Some(new.shape.value_bytes() as u64));
+        Some(())
+    }
+
+    /// Replaces any object, or none if the hint is invalid.
+    #[inline(never)]
+    fn replace_any(&mut self, Commit { key, place, version, modified, hint, dirty }: Commit<'_>) {
         let written = (version, modified);
-        self.before_change(key);
         let block = self.block_of(place);
         if block.is_evicted() {
             return self.publish_reference(key, block, written, dirty);
@@ -64,7 +123,11 @@ impl MappedStore {
         let hash = hash.unwrap_or_else(|| checksum::of_value(self.value_of(block)));
         block.seal(&self.memory, written, key.hash(), hash);
         let new = Slot::new(key.hash(), block.at, true, dirty);
-        let old = self.find_at(key, hint);
+        let old = self
+            .index
+            .at(&*self.memory, key.hash(), hint)
+            .map(|(position, slot)| (position, slot, self.block_in(slot)));
+        debug_assert!(old.is_none_or(|(.., block)| block.has_key(&self.memory, key.as_str())), "no slot has moved");
         let had_object = old.is_some_and(|(_, old, old_block)| old.has_object() || old_block.is_hidden());
         match old {
             Some((position, _, old_block)) => {
@@ -72,7 +135,7 @@ impl MappedStore {
                 if had_object {
                     self.forget_value(key, old_block);
                 }
-                self.free_block(old_block);
+                self.retire(old_block);
             }
             None => self.insert(key, new),
         }

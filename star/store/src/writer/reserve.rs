@@ -142,10 +142,12 @@ impl Space for MappedStore {
         keys
     }
 
+    #[inline]
     fn free_bytes(&self) -> u64 {
         self.allocator.free_bytes() + self.evictable_bytes()
     }
 
+    #[inline]
     fn assured_bytes(&self) -> u64 {
         self.bytes_that_replicas_have().min(self.bytes_beside_reserve())
     }
@@ -155,6 +157,7 @@ impl Space for MappedStore {
         (self.growth.is_none() || self.grow_ahead(now)) && !self.is_close_to_reserve()
     }
 
+    #[inline]
     fn keeps_reserve(&self) -> bool {
         self.leaves_free(self.memory_reserve()) || self.leaves_enough_for_few_objects()
     }
@@ -185,10 +188,12 @@ impl Space for MappedStore {
             && (self.has_disk_room_for(value_bytes) || disk_can_spare())
     }
 
+    #[inline]
     fn has_disk_room(&self) -> bool {
         self.journaling.as_ref().is_none_or(Journaling::has_space)
     }
 
+    #[inline]
     fn has_disk_room_for(&self, value_bytes: usize) -> bool {
         if let Some(journaling) = self.journaling.as_ref().filter(|_| value_bytes >= MEASURED_BYTES_MIN) {
             journaling.engine.measure_space();

@@ -134,6 +134,7 @@ impl MappedStore {
     }
 
     /// Keeps a value where its producer wrote it; `None` if it is in no open room of this key.
+    #[inline]
     pub(super) fn take_room(&mut self, key: &Key, encoding: StoredEncoding, value: &[u8]) -> Option<Place> {
         let room = self.rooms.of_value(&self.memory, value)?;
         let created = room.created.clone().filter(|created| created.key == *key && encoding == created.encoding)?;

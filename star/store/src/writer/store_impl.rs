@@ -12,7 +12,9 @@ use super::{MappedStore, is_dirty};
 use crate::{
     block::{LARGE_BYTES, SHORT_BLOCK_BYTES},
     checksum,
+    index::Table,
     layout::WORD,
+    memory::LONG_BYTES,
 };
 
 /// How much of an expected object is asked for: its head, its key and a short value.
@@ -45,8 +47,14 @@ impl Objects for MappedStore {
         let block = self.place_block(key, encoding, value.len())?;
         let place = Place(block.at as u64);
         if value.len() < LARGE_BYTES {
-            self.memory.write(block.value_at(), value);
-            block.note_hash(&self.memory, checksum::of_value(value));
+            self.memory.with_alias(|memory| {
+                if value.len() < LONG_BYTES {
+                    memory.write_padded(block.value_at() / WORD, value);
+                } else {
+                    memory.write(block.value_at(), value);
+                }
+                block.note_hash(memory, checksum::of_value(value));
+            });
         } else {
             self.fill(place, 0, value);
         }
@@ -60,6 +68,7 @@ impl Objects for MappedStore {
         self.place_with_entry(key, encoding, value_bytes).map(|block| Place(block.at as u64))
     }
 
+    #[inline]
     fn placed(&self, place: Place) -> &[u8] {
         self.value_of(self.block_of(place))
     }
@@ -74,6 +83,7 @@ impl Objects for MappedStore {
         self.set_placed(self.placed - 1);
     }
 
+    #[inline]
     fn mark_dirty(&mut self, key: &Key, hint: Hint) -> Result<Hint, NoSpace> {
         self.mark(key, hint)
     }
@@ -82,8 +92,18 @@ impl Objects for MappedStore {
         self.unmark(key);
     }
 
+    #[inline]
+    fn commit(&mut self, commit: Commit<'_>) {
+        self.replace_object(commit);
+    }
+
+    fn free_replaced(&mut self) {
+        self.free_retired();
+    }
+
     fn publish(&mut self, commit: Commit<'_>) {
         self.replace_object(commit);
+        self.free_retired();
     }
 
     fn remove(&mut self, key: &Key, dirty: bool) {
@@ -110,9 +130,10 @@ impl Objects for MappedStore {
         (self.version_at(slot, block).or_else(cold), is_dirty(slot, block))
     }
 
+    #[inline]
     fn look_for(&self, key: &Key) -> (Option<Version>, Hint) {
         let cold = || self.cold.cold_record(key).map(Record::version);
-        let Some((position, slot, block)) = self.find(key) else { return (cold(), Hint::default()) };
+        let Some((position, slot, block)) = self.search(key) else { return (cold(), Hint::default()) };
         (self.version_at(slot, block).or_else(cold), self.index.hint(position))
     }
 
@@ -121,35 +142,22 @@ impl Objects for MappedStore {
         resident.map(|(.., block)| self.header_at(block)).or_else(|| self.cold.cold_record(key).map(Record::header))
     }
 
+    #[inline]
     fn catalog(&self, star: StarId) -> &Catalog {
         &self.catalogs[usize::from(star.0)]
     }
 
-    /// With many keys each bucket and each block lies in a page of its own, and to come to them takes longer than all else
-    /// that is done for a small object. So all buckets are asked for first, and then the blocks that they name.
-    fn expect_soon(&self, key: &Key) {
-        self.index.table.prefetch(&self.memory, key.hash());
-    }
-
+    /// With many keys, the cache misses on a bucket and a block take longer than all else that a small object needs. So all buckets
+    /// are prefetched first, and then the blocks that they name.
+    #[inline]
     fn expect<'k>(&self, keys: impl Iterator<Item = &'k Key> + Clone) {
-        keys.clone().for_each(|key| self.index.table.prefetch(&self.memory, key.hash()));
-        for slot in keys.filter_map(|key| self.index.table.guess(&self.memory, key.hash())) {
-            self.memory.prefetch(slot.block_at(), EXPECTED_BYTES);
-        }
-    }
-
-    fn expect_placed(&self, place: Place) {
-        self.memory.prefetch(place.0 as usize, SHORT_BLOCK_BYTES);
-    }
-
-    fn expect_changes(&self, changes: impl Iterator<Item = (Hint, Option<Place>)> + Clone) {
-        for (hint, place) in changes.clone() {
-            self.memory.prefetch(hint.at as usize * WORD, 1);
-            self.memory.prefetch(place.map_or(0, |place| place.0 as usize), 1);
-        }
-        for slot in changes.filter_map(|(hint, _)| self.index.seen(&*self.memory, hint)) {
-            self.memory.prefetch(slot.block_at(), 1);
-        }
+        self.memory.with_alias(|memory| {
+            let table = self.index.table;
+            keys.clone().for_each(|key| table.prefetch(memory, key.hash()));
+            for slot in keys.filter_map(|key| Table::first(memory, table.home(memory, key.hash()), key.hash())) {
+                memory.prefetch(slot.block_at(), EXPECTED_BYTES);
+            }
+        });
     }
 
     fn list(&self, star: StarId, prefix: &str, after: Option<&str>, visit: &mut dyn FnMut(&str) -> bool) {

@@ -62,6 +62,7 @@ impl MappedStore {
     }
 
     /// Updates the accounting for an object that is being replaced or removed.
+    #[inline]
     pub(super) fn forget_value(&mut self, key: &Key, block: Block) {
         self.remove_from_catalog(key, block);
         if block.is_evicted() {
@@ -79,12 +80,14 @@ impl MappedStore {
     }
 
     /// Returns whether values may be evicted. They may not while a restart would recover from the store file instead of the journal.
+    #[inline]
     pub(super) fn can_evict(&self) -> bool {
         let copies = &self.tiering.copies;
         if copies.io_pool().is_some() { self.recovers_from_journal() } else { copies.files().is_some() }
     }
 
     /// Returns the bytes that eviction could free.
+    #[inline]
     pub(super) fn evictable_bytes(&self) -> u64 {
         if self.can_evict() { self.tiering.large_bytes } else { 0 }
     }

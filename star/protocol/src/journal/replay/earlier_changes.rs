@@ -45,9 +45,9 @@ impl EarlierChanges {
 
     /// Gives the committed changes to a replica that has the snapshot's state. The last write is the last one that is ready there.
     pub(super) fn restore(self, replica: &mut Replica, retention: Retention) {
-        let Some(start) = replica.ready.0.checked_sub(self.writes) else { return };
+        let Some(start) = replica.order.ready().0.checked_sub(self.writes) else { return };
         let forgotten = Seq(start + self.changes.forgotten().0);
-        let committed = replica.committed;
+        let committed = replica.order.committed();
         // An unfinished copy may have objects that are newer than its committed seq.
         if forgotten >= committed || replica.copy.recent.forgotten() > committed {
             return;

@@ -12,8 +12,7 @@ use super::*;
 use crate::{
     catch_up::Part,
     journal::{
-        Change, CopiedValues, Journal, Record, State, position::Position, put_ready, recover::next_record,
-        snapshot::SnapshotId,
+        Change, CopiedValues, Journal, Record, State, decode_all, position::Position, put_batch, snapshot::SnapshotId,
     },
     message::{Changed, ChangedObject, Changes, Content},
 };
@@ -35,9 +34,10 @@ fn encode(put: impl FnOnce(&mut Journal)) -> Vec<u8> {
     journal.records
 }
 
-fn decode(mut bytes: &[u8]) -> (Record<'_>, &[u8]) {
-    let record = next_record(&mut bytes).expect("a valid record");
-    assert!(bytes.is_empty());
+fn decode(bytes: &[u8]) -> (Record<'_>, &[u8]) {
+    let mut records = decode_all(bytes);
+    let record = records.next().expect("a record").expect("a valid record");
+    assert!(records.next().is_none());
     record
 }
 
@@ -150,6 +150,7 @@ fn records_of_writes_match_the_checked_in_bytes() {
         pass_on: PassOn::To(ServerId(1)),
         ..head()
     };
+    let mut writes = Vec::new();
     for (name, stamp, head) in [
         ("ready", written, Some(head())),
         ("ready_without_time", stamp(Outcome::Conflict(Version(8))), Some(without_time)),
@@ -162,8 +163,27 @@ fn records_of_writes_match_the_checked_in_bytes() {
         let bytes = checked_in(name);
         let (Record::Star(STAR, Change::Ready(found, write)), value) = decode(&bytes) else { panic!("{name}") };
         assert_eq!((found, &write.map(WriteHead::from), value), (stamp, &head, &b"value"[..]));
-        let put = |out: &mut Vec<u8>| put_ready(STAR, &stamp, head.as_ref(), out);
-        assert_eq!(encode(|journal| journal.add_with(put, b"value")), bytes, "{name}");
+        let record = Record::Star(STAR, Change::Ready(stamp, head.as_ref().map(Into::into)));
+        assert_eq!(encode(|journal| journal.add(&record, b"value")), bytes, "{name}");
+        writes.push((stamp, head.map(|head| WriteHead { value_bytes: 5, pass_on: PassOn::No, ..head })));
+    }
+    let mut bytes = Vec::new();
+    put_batch(&mut bytes, STAR, |out| {
+        for (stamp, head) in &writes {
+            crate::record::encode(out, stamp, head.as_ref().map(|head| (head, &b"value"[..])));
+        }
+    });
+    assert_eq!(bytes, checked_in("batch"));
+    let decoded = decode_all(&bytes).map(|record| match record.unwrap() {
+        (Record::Star(STAR, Change::Ready(stamp, write)), value) => {
+            assert_eq!(value, if write.is_some() { &b"value"[..] } else { b"" });
+            (stamp, write.map(WriteHead::from))
+        }
+        other => panic!("{other:?}"),
+    });
+    assert_eq!(decoded.collect::<Vec<_>>(), writes);
+    for end in 1..bytes.len() {
+        assert!(matches!(decode_all(&bytes[..end]).collect::<Vec<_>>()[..], [Err(_)]), "{end} bytes");
     }
 }
 

@@ -1,9 +1,7 @@
 //! Tests of the invariants that real servers check. Each corrupts a replica, and expects that nothing is then sent, applied or logged.
 
-use star_core::replication::{dirty_keys, log::Log};
-
 use super::*;
-use crate::invariants::Invariant;
+use crate::{invariants::Invariant, order::Order};
 
 type Node = StarNode<MemoryStore>;
 
@@ -13,7 +11,7 @@ fn about_to_commit() -> Server {
     let id = WriteId { origin: A, number: 2 };
     let stamp = Stamp { write: id, outcome: Outcome::Written(Version(2)), repeat: false };
     c.turn(vec![commit(1), from_leader(1, Body::Write(delete(id)), b""), stamp_from_leader(Seq(2), stamp)]);
-    assert_eq!((c.node.replicas[0].committed, c.node.replicas[0].ready), (Seq(1), Seq(2)));
+    assert_eq!((c.node.replicas[0].order.committed(), c.node.replicas[0].order.ready()), (Seq(1), Seq(2)));
     c.effects.clear();
     c
 }
@@ -65,34 +63,28 @@ fn an_intact_server_commits_and_logs() {
 
 #[test]
 fn seqs_out_of_order_are_caught() {
-    assert_caught(Invariant::SeqOrder, commit(2), |node| node.replicas[0].ready = Seq(3));
-    assert_caught(Invariant::SeqOrder, from_leader(1, Body::MemoryLow, b""), |node| node.replicas[0].ready = Seq(0));
-}
-
-#[test]
-fn a_log_that_skips_a_seq_is_caught() {
-    assert_caught(Invariant::LogFollowsCommitted, commit(2), |node| node.replicas[0].log = Log::after(Seq(2)));
-}
-
-#[test]
-fn a_decrease_of_committed_is_caught() {
-    assert_caught(Invariant::CommittedMonotonic, commit(2), |node| {
-        let replica = &mut node.replicas[0];
-        replica.committed = Seq(0);
-        replica.ready = Seq(0);
-        replica.log = Log::default();
+    assert_caught(Invariant::SeqOrder, commit(2), |node| node.replicas[0].order.corrupt_ready(Seq(3)));
+    assert_caught(Invariant::SeqOrder, from_leader(1, Body::MemoryLow, b""), |node| {
+        node.replicas[0].order.corrupt_ready(Seq(0));
     });
 }
 
 #[test]
+fn a_decrease_of_committed_is_caught() {
+    assert_caught(Invariant::CommittedMonotonic, commit(2), |node| node.replicas[0].order = Order::default());
+}
+
+#[test]
 fn a_decrease_of_the_epoch_is_caught() {
-    assert_caught(Invariant::EpochMonotonic, commit(2), |node| node.replicas[0].view.epoch = Epoch(0));
+    assert_caught(Invariant::EpochMonotonic, commit(2), |node| {
+        node.replicas[0].view.set_epochs(Epoch(0), Epoch(0), None);
+    });
 }
 
 #[test]
 fn a_dirty_key_without_a_write_is_caught() {
     assert_caught(Invariant::DirtyKeysBounded, commit(1), |node| {
-        dirty_keys::record(&mut node.replicas[0].dirty, Seq(1), &Key::new("other"), Operation::Delete, Version(1));
+        node.replicas[0].dirty.record(Seq(1), &Key::new("other"), Operation::Delete, Version(1));
     });
 }
 
@@ -105,7 +97,7 @@ fn a_commit_without_its_write_is_caught() {
 
 #[test]
 fn leaked_buffer_bytes_are_caught() {
-    assert_caught(Invariant::BufferAccounting, commit(1), |node| node.shared.own_bytes += 1);
+    assert_caught(Invariant::BufferAccounting, commit(1), |node| node.shared.own.bytes += 1);
 }
 
 #[test]
@@ -117,8 +109,8 @@ fn a_violation_in_the_last_event_of_a_turn_withholds_its_ack_and_its_records() {
     for input in [from_leader(1, Body::Write(delete(id)), b""), stamp_from_leader(Seq(3), stamp)] {
         c.node.step(Time::ZERO, input, &mut c.effects);
     }
-    assert_eq!(c.node.replicas[0].ready, Seq(3));
-    c.node.replicas[0].ready = Seq(4);
+    assert_eq!(c.node.replicas[0].order.ready(), Seq(3));
+    c.node.replicas[0].order.corrupt_ready(Seq(4));
     c.turn(Vec::new());
     assert_eq!(c.node.violation().map(|violation| violation.invariant), Some(Invariant::SeqOrder));
     assert_eq!((c.effects.len(), c.disk.len()), (0, batches));

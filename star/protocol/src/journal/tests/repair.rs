@@ -327,7 +327,7 @@ fn a_holder_that_did_not_record_its_resumption_repeats_it_under_another_leader()
             resumed_elsewhere(state);
             state.stars[0].resumed_order = Some(Epoch(order));
         })]);
-        c.node.replicas()[0].serves(C).then(|| c.node.replicas()[0].committed)
+        c.node.replicas()[0].serves(C).then(|| c.node.replicas()[0].order.committed())
     };
     assert_eq!(served(1), Some(Seq(3)));
     assert_eq!(served(2), None, "the star resumed from a log of another epoch");

@@ -1,5 +1,6 @@
 //! Tests of records that reference their values: what a replay reads, and what becomes of a write whose value is damaged.
 
+use star_core::store::REFERENCED_BYTES_MIN;
 use std::sync::{Arc, Mutex};
 
 use star_core::store::{Object, ValueFault, ValueFiles, ValueRef};
