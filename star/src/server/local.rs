@@ -195,7 +195,7 @@ impl LocalService<Node> for StoreService {
                 self.lead_file = LeadFile::open(now, node);
             }
             if let Some(file) = &mut self.lead_file {
-                file.update(now, node);
+                file.update(now, node.clock_lead_ms(now));
             }
             let reached_ms = node.cluster_time(now).reached_ms;
             node.store_mut().set_expiry_time(reached_ms);
