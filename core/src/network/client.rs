@@ -14,7 +14,7 @@ use tokio::time::timeout;
 
 use super::{
     Cause, DialError, NetworkError,
-    connection::{Answer, Connection},
+    connection::{Answer, Call, Connection},
     dial,
 };
 use crate::{
@@ -155,6 +155,33 @@ impl TcpClient {
         self.send(kind, &tail, |out| out.extend_from_slice(header), limit, false).await
     }
 
+    /// Like [`TcpClient::exchange_within`], for a message that is encoded straight into the connection's buffer.
+    pub fn exchange_message(
+        &self,
+        kind: FrameKind,
+        message: &impl Wire,
+        limit: Duration,
+    ) -> impl Future<Output = Result<Answer, NetworkError>> {
+        self.send(kind, message.tail(), |out| message.encode_header(out), limit, false)
+    }
+
+    /// Sends a write if that needs no wait, and cannot fail at once. [`TcpClient::finish`] waits for its response.
+    #[inline]
+    pub fn try_send(&self, request: &Request, now: Time) -> Option<Call> {
+        let Pool { slots, turn, options, .. } = &*self.pool;
+        let index = slot_of(turn.load(Ordering::Relaxed), false, slots.len());
+        let call = slots[index].live(options.credentials.trust_epoch())?.try_send(request, now)?;
+        turn.fetch_add(1, Ordering::Relaxed);
+        Some(call)
+    }
+
+    /// Waits for the response to a call of [`TcpClient::try_send`], until `limit` after its beginning.
+    pub async fn finish(&self, call: Call, limit: Duration) -> Result<Answer, NetworkError> {
+        let (connection, began) = (Arc::clone(&call.connection), call.began());
+        let answer = timeout((began + limit).since(Clock.now()), call.finish()).await;
+        answer.unwrap_or_else(|_| Err(self.timed_out(began, Some(&connection))))
+    }
+
     /// Sends a frame that needs no response, if a connection is open. Returns whether it did.
     pub fn send_one_way(&self, kind: FrameKind, header: &[u8]) -> bool {
         let trust_epoch = self.pool.options.credentials.trust_epoch();
@@ -175,21 +202,25 @@ impl TcpClient {
         let mut used = None;
         let exchange = async {
             match self.pool.connection(is_read).await {
-                Ok(connection) => used.insert(connection).exchange(kind, tail, write).await,
+                Ok(connection) => {
+                    Arc::clone(used.insert(connection)).send(kind, tail, write, began).await?.finish().await
+                }
                 Err(NoConnection::Unreachable(error)) => Err(error),
                 Err(NoConnection::Refused(error)) => {
                     error.into_response().map_err(|error| self.unexpected(error.to_string()))
                 }
             }
         };
-        if let Ok(answer) = timeout(limit, exchange).await {
-            return answer;
-        }
+        let answer = timeout(limit, exchange).await;
+        answer.unwrap_or_else(|_| Err(self.timed_out(began, used.as_deref())))
+    }
+
+    fn timed_out(&self, began: Time, used: Option<&Connection>) -> NetworkError {
         let now = Clock.now();
         if let Some(connection) = used {
             connection.note_timeout(began, now, self.pool.options.request_timeout);
         }
-        Err(NetworkError::TimedOut { addr: self.pool.addr.clone(), waited_ms: now.since(began).as_millis() as u64 })
+        NetworkError::TimedOut { addr: self.pool.addr.clone(), waited_ms: now.since(began).as_millis() as u64 }
     }
 
     fn unexpected(&self, reason: String) -> NetworkError {

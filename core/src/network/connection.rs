@@ -1,6 +1,11 @@
 //! One connection: many callers, one task that writes what they queue and hands the answers out by id.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll, ready},
+    time::Duration,
+};
 
 use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
@@ -13,7 +18,10 @@ use tokio::{
 use super::{DialError, NetworkError, Stream, StreamReader, StreamWriter};
 use crate::{
     collections::Map,
-    message::frame::{self, Decoder, Frame, FrameKind, HEADER_BYTES_MAX},
+    message::{
+        Request, Wire,
+        frame::{self, Decoder, Frame, FrameKind, HEADER_BYTES_MAX},
+    },
     outbox::Outbox,
     time::{Clock, Time},
 };
@@ -23,6 +31,7 @@ pub(super) type Answer = (FrameKind, Bytes, Bytes);
 
 /// Who waits for an answer.
 type Caller = oneshot::Sender<Result<Answer, NetworkError>>;
+type Receiver = oneshot::Receiver<Result<Answer, NetworkError>>;
 
 /// Callers wait for room while more bytes than this wait to be written, so that a server that stopped reading does not
 /// fill the memory of its clients.
@@ -88,15 +97,31 @@ impl Connection {
         self.task.abort();
     }
 
-    /// Sends a frame whose header `write` appends, and waits for the frame with the same id.
-    pub(super) async fn exchange(
-        &self,
+    /// Queues a frame whose header `write` appends. Waits while too much is queued.
+    pub(super) async fn send(
+        self: Arc<Self>,
         kind: FrameKind,
         tail: &Bytes,
         write: impl Fn(&mut Vec<u8>),
-    ) -> Result<Answer, NetworkError> {
-        let call = self.shared.queue(kind, tail, write).await?;
-        call.answer().await
+        began: Time,
+    ) -> Result<Call, NetworkError> {
+        let (id, receiver) = loop {
+            // Made before the look at the outbox, so that a drain between the look and the wait is not missed.
+            let drained = self.shared.drained.notified();
+            match self.shared.try_queue(kind, tail, &write)? {
+                Some(queued) => break queued,
+                None => drained.await,
+            }
+        };
+        Ok(Call { connection: self, id, began, receiver, answer: None })
+    }
+
+    /// Like [`Self::send`], but sends nothing where that would wait or fail.
+    #[inline]
+    pub(super) fn try_send(self: Arc<Self>, request: &Request, began: Time) -> Option<Call> {
+        let queued = self.shared.try_queue(FrameKind::Request, request.tail(), |out| request.encode_header(out));
+        let (id, receiver) = queued.ok()??;
+        Some(Call { connection: self, id, began, receiver, answer: None })
     }
 
     /// Queues a frame with the id [`frame::ONE_WAY_ID`]. Returns false, and sends nothing, unless that is possible at once.
@@ -142,60 +167,74 @@ impl Drop for BreakAtEnd {
     }
 }
 
-/// A request under way; gives its slot back when it is dropped.
-struct Call<'a> {
-    shared: &'a Shared,
+/// A request in flight. As a future, it is ready once it has its result. Dropping it abandons the request.
+#[derive(Debug)]
+pub struct Call {
+    pub(super) connection: Arc<Connection>,
     id: u64,
-    answer: Option<oneshot::Receiver<Result<Answer, NetworkError>>>,
+    began: Time,
+    receiver: Receiver,
+    answer: Option<Result<Answer, NetworkError>>,
 }
 
-impl Call<'_> {
-    async fn answer(mut self) -> Result<Answer, NetworkError> {
-        let answer = self.answer.take().expect("taken once");
-        answer.await.unwrap_or_else(|_| Err(self.shared.broken_error()))
+impl Call {
+    /// Returns the time from which its timeout counts.
+    pub fn began(&self) -> Time {
+        self.began
+    }
+
+    /// Returns the kind, header and tail of the response, if one has arrived.
+    #[inline]
+    pub fn answer(&self) -> Option<&Answer> {
+        self.answer.as_ref()?.as_ref().ok()
+    }
+
+    pub(super) async fn finish(mut self) -> Result<Answer, NetworkError> {
+        (&mut self).await;
+        self.answer.take().expect("the call is ready")
     }
 }
 
-impl Drop for Call<'_> {
+impl Future for Call {
+    type Output = ();
+
+    #[inline]
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
+        if self.answer.is_none() {
+            let answer = ready!(Pin::new(&mut self.receiver).poll(context));
+            self.answer = Some(answer.unwrap_or_else(|_| Err(self.connection.shared.broken_error())));
+        }
+        Poll::Ready(())
+    }
+}
+
+impl Drop for Call {
     fn drop(&mut self) {
-        // Answered calls have left the map already; only those whose caller went away are found here.
-        self.shared.state.lock().under_way.remove(&self.id);
+        if !self.receiver.is_terminated() {
+            self.connection.shared.state.lock().under_way.remove(&self.id);
+        }
     }
 }
 
 impl Shared {
-    async fn queue(
+    /// Queues a frame, and returns its id. Returns `None` while too much is queued.
+    #[inline]
+    fn try_queue(
         &self,
         kind: FrameKind,
         tail: &Bytes,
         write: impl Fn(&mut Vec<u8>),
-    ) -> Result<Call<'_>, NetworkError> {
+    ) -> Result<Option<(u64, Receiver)>, NetworkError> {
         if tail.len() as u64 > self.frame_bytes_max.min(u64::from(u32::MAX)) {
             return Err(self.too_large(tail.len()));
         }
-        loop {
-            // Made before the look at the outbox, so that a drain between the look and the wait is not missed.
-            let drained = self.drained.notified();
-            {
-                let mut state = self.state.lock();
-                if let Some(error) = &state.broken {
-                    return Err(error.clone());
-                }
-                if state.outbox.len() < OUTBOX_BYTES_MAX {
-                    return self.push(&mut state, kind, tail, write);
-                }
-            }
-            drained.await;
+        let mut state = self.state.lock();
+        if let Some(error) = &state.broken {
+            return Err(error.clone());
         }
-    }
-
-    fn push(
-        &self,
-        state: &mut State,
-        kind: FrameKind,
-        tail: &Bytes,
-        write: impl Fn(&mut Vec<u8>),
-    ) -> Result<Call<'_>, NetworkError> {
+        if state.outbox.len() >= OUTBOX_BYTES_MAX {
+            return Ok(None);
+        }
         let was_empty = state.outbox.len() == 0;
         let id = state.last_id + 1;
         let joined = state.outbox.open();
@@ -213,7 +252,7 @@ impl Shared {
         if was_empty {
             self.filled.notify_one();
         }
-        Ok(Call { shared: self, id, answer: Some(answer) })
+        Ok(Some((id, answer)))
     }
 
     fn too_large(&self, frame_bytes: usize) -> NetworkError {
@@ -343,7 +382,7 @@ mod tests {
     use super::*;
 
     /// A server that reads and never answers.
-    async fn silent() -> (Connection, tokio::task::JoinHandle<u64>) {
+    async fn silent() -> (Arc<Connection>, tokio::task::JoinHandle<u64>) {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let addr = listener.local_addr().unwrap().to_string();
         let server = tokio::spawn(async move {
@@ -351,11 +390,13 @@ mod tests {
             tokio::io::copy(&mut stream, &mut tokio::io::sink()).await.unwrap_or(0)
         });
         let stream = Stream::new(tokio::net::TcpStream::connect(&addr).await.unwrap(), None);
-        (Connection::start(&addr, 1 << 20, stream), server)
+        (Arc::new(Connection::start(&addr, 1 << 20, stream)), server)
     }
 
-    async fn call(connection: &Connection) -> Result<Answer, NetworkError> {
-        connection.exchange(FrameKind::Request, &Bytes::new(), |out| out.push(1)).await
+    async fn call(connection: &Arc<Connection>) -> Result<Answer, NetworkError> {
+        let call =
+            Arc::clone(connection).send(FrameKind::Request, &Bytes::new(), |out| out.push(1), Time::ZERO).await?;
+        call.finish().await
     }
 
     #[tokio::test]

@@ -14,6 +14,7 @@ mod stub;
 
 pub use address::{address, is_name};
 pub use client::{ClientOptions, TcpClient};
+pub use connection::Call;
 pub use dial::{DialError, dial};
 pub use error::{Cause, NetworkError};
 pub use stream::{DetachedStream, Stream, StreamReader, StreamWriter};

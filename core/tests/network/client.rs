@@ -178,6 +178,25 @@ async fn a_late_answer_times_out_and_the_connection_goes_on() {
     assert_eq!((kind, &tail[..]), (FrameKind::Response, &b"soon"[..]));
 }
 
+#[tokio::test]
+async fn a_call_keeps_its_answer_and_its_beginning_for_a_later_wait() {
+    let script = Arc::new(|requests: Vec<(u64, Request)>| {
+        let answered = requests.iter().filter(|(_, request)| request.value != "never");
+        Reaction::Send(answered.flat_map(|(id, request)| answer(*id, request)).collect())
+    });
+    let server = TestServer::start(script).await;
+    let client = client(&server, one_connection());
+    assert!(client.try_send(&set("early"), Clock.now()).is_none(), "there is no connection yet");
+    client.connect().await.unwrap();
+    let mut call = client.try_send(&set("soon"), Clock.now()).unwrap();
+    (&mut call).await;
+    assert_eq!(call.answer().unwrap().2, "soon");
+    assert_eq!(client.finish(call, Duration::ZERO).await.unwrap().2, "soon");
+    let call = client.try_send(&set("never"), Clock.now() - Duration::from_secs(1)).unwrap();
+    let error = client.finish(call, Duration::from_secs(1)).await.unwrap_err();
+    assert!(matches!(error, NetworkError::TimedOut { waited_ms: 1000.., .. }), "{error}");
+}
+
 fn encoded(request: &Request) -> Vec<u8> {
     let mut header = Vec::new();
     request.encode_header(&mut header);

@@ -5,17 +5,18 @@ use std::{pin::Pin, sync::Arc, time::Duration};
 use star_core::{
     Clock, ErrorCode, FailureKind, Key, Time,
     message::{Request, RequestBody, Response, ResponseBody},
-    network::NetworkError,
+    network::{Call, NetworkError},
 };
 use tokio::time::timeout;
 
 use super::{
     ClientError, PAUSE_MAX, PAUSE_MIN, StarClient,
     directory::{Attempt, Server},
+    exchange::understand,
+    first_attempt::FirstAttempt,
     health::is_read,
     many, names,
     servers::is_bulk,
-    write_route::key_of_small_write,
 };
 
 /// The last answer, and whether the request may have been done before it.
@@ -69,16 +70,23 @@ impl Course {
 impl StarClient {
     /// The same for a request of which parts may be refused.
     pub(super) fn call_whole(&self, request: &Request, deadline: Time) -> impl Future<Output = Outcome> {
-        self.call_with_retries(request, deadline, false)
+        self.call_with_retries(request, deadline, false, None)
     }
 
     /// Sends a GET. Returns `TOO_LARGE` at once if the server has no memory now to join the object's chunks.
     pub(super) async fn get_unless_large(&self, key: Key) -> Result<Response, ClientError> {
         let deadline = Clock.now() + self.inner.options.give_up_after;
-        self.call_with_retries(&RequestBody::Get { key }.into(), deadline, true).await.0
+        self.call_with_retries(&RequestBody::Get { key }.into(), deadline, true, None).await.0
     }
 
-    async fn call_with_retries(&self, request: &Request, deadline: Time, may_read_chunks: bool) -> Outcome {
+    /// Sends a request until it succeeds or its time is up. Continues `first`, if there is one.
+    pub(super) async fn call_with_retries(
+        &self,
+        request: &Request,
+        deadline: Time,
+        may_read_chunks: bool,
+        first: Option<FirstAttempt>,
+    ) -> Outcome {
         let attempt = Attempt { first: self.inner.servers.pick(), number: 0 };
         let patience = self.inner.servers.pace.patience(&request.body);
         let alone = is_bulk(request);
@@ -92,10 +100,12 @@ impl StarClient {
             may_be_done: false,
             refusal: None,
         };
-        let began = Clock.now();
-        let preferred = key_of_small_write(request)
-            .and_then(|key| self.inner.write_route.choose(&self.inner.servers.directory(), key, began));
-        let outcome = self.go(request, course, preferred.as_ref()).await;
+        let now = Clock.now();
+        let first = first.or_else(|| FirstAttempt::new(self, request, now));
+        let preferred = first.as_ref().map(|first| Arc::clone(&first.server));
+        let sent = first.and_then(|first| first.call);
+        let began = sent.as_ref().map_or(now, Call::began);
+        let outcome = self.go(request, course, preferred.as_ref(), sent).await;
         // Retries count against the first server. A final refusal may be quick at any server.
         if let Some(server) = preferred.filter(|_| outcome.0.as_ref().err().is_none_or(ClientError::retry)) {
             server.health.write_latency.record(Clock.now().since(began));
@@ -109,8 +119,14 @@ impl StarClient {
         }
     }
 
-    /// Sends a request until it succeeds or its time is up. The first attempt goes to `preferred`, if there is one.
-    async fn go(&self, request: &Request, mut course: Course, mut preferred: Option<&Arc<Server>>) -> Outcome {
+    /// Makes the attempts. The first goes to `preferred`, if there is one, and may be `sent` already.
+    async fn go(
+        &self,
+        request: &Request,
+        mut course: Course,
+        mut preferred: Option<&Arc<Server>>,
+        mut sent: Option<Call>,
+    ) -> Outcome {
         let servers = &self.inner.servers;
         let mut blocked_since = None;
         loop {
@@ -121,7 +137,8 @@ impl StarClient {
             let began = Clock.now();
             self.refresh_if_due(server, began);
             let answer = {
-                let mut asked = std::pin::pin!(self.try_on(server, request, course.deadline, course.alone));
+                let mut asked =
+                    std::pin::pin!(self.try_on(server, request, course.deadline, course.alone, sent.take()));
                 let heard = if course.alone {
                     Some(asked.as_mut().await)
                 } else {
@@ -233,7 +250,7 @@ impl StarClient {
         request: &'a Request,
         course: Course,
     ) -> Pin<Box<dyn Future<Output = Outcome> + Send + 'a>> {
-        Box::pin(self.go(request, course, None))
+        Box::pin(self.go(request, course, None, None))
     }
 
     pub(super) async fn try_once(
@@ -242,7 +259,7 @@ impl StarClient {
         request: &Request,
         deadline: Time,
     ) -> Result<Response, ClientError> {
-        self.try_on(server, request, deadline, is_bulk(request)).await
+        self.try_on(server, request, deadline, is_bulk(request), None).await
     }
 
     async fn try_on(
@@ -251,8 +268,16 @@ impl StarClient {
         request: &Request,
         deadline: Time,
         alone: bool,
+        sent: Option<Call>,
     ) -> Result<Response, ClientError> {
-        let response = self.inner.servers.call_on(server, request, deadline.since(Clock.now()), alone).await?;
+        let servers = &self.inner.servers;
+        let response = match sent {
+            Some(call) => {
+                let limit = servers.limit(deadline.since(call.began()));
+                understand(server, server.client.finish(call, limit).await)
+            }
+            None => servers.call_on(server, request, deadline.since(Clock.now()), alone).await,
+        }?;
         let refusal = match response.body {
             ResponseBody::Error(failure) => failure,
             // A part of such a request has no name by which it could be sent again alone.

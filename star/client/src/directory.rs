@@ -289,7 +289,7 @@ pub(super) mod tests {
         assert_eq!(groups(&directory, &[0, 1], &[], at(0, 0)), [("a".to_owned(), vec![1]), ("d".to_owned(), vec![0])]);
         directory.all.iter().for_each(|server| server.health.note_silence());
         assert!("abcd".chars().all(|name| names().contains(name)), "any may be back");
-        directory.all[2].health.note_answer();
+        directory.all[2].health.note_answer(star_core::Time::ZERO);
         assert_eq!(names(), "cccccc");
     }
 

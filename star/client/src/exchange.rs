@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use star_core::{
-    FailureKind,
+    Clock, FailureKind,
     message::{Response, ResponseBody, Wire, frame::FrameKind},
     network::NetworkError,
 };
@@ -18,9 +18,7 @@ pub(super) async fn exchange<M: Wire>(
     message: &M,
     limit: Duration,
 ) -> Result<Response, NetworkError> {
-    let mut header = Vec::new();
-    message.encode_header(&mut header);
-    understand(server, server.client.exchange_within(kind, &header, message.tail().clone(), limit).await)
+    understand(server, server.client.exchange_message(kind, message, limit).await)
 }
 
 /// Reads an answer, and notes whether there is one.
@@ -38,7 +36,7 @@ pub(super) fn understand(
             return Err(error);
         }
     };
-    server.health.note_answer();
+    server.health.note_answer(Clock.now());
     let unexpected = |reason: String| NetworkError::Unexpected { addr: server.client.addr().to_owned(), reason };
     if kind != FrameKind::Response {
         return Err(unexpected(format!("a frame of kind {kind:?}")));

@@ -50,8 +50,8 @@ impl Health {
         self.silent.load(Ordering::Relaxed)
     }
 
-    pub(super) fn note_answer(&self) {
-        self.heard.store(Clock.now().0, Ordering::Relaxed);
+    pub(super) fn note_answer(&self, now: Time) {
+        self.heard.store(now.0, Ordering::Relaxed);
         // Mostly it is false already, and a line of memory that nobody writes is shared by all threads.
         if self.is_silent() {
             self.silent.store(false, Ordering::Relaxed);

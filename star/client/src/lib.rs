@@ -27,6 +27,7 @@ mod directory;
 mod ears;
 mod error;
 mod exchange;
+mod first_attempt;
 mod health;
 mod list;
 mod load;
@@ -53,9 +54,11 @@ pub use cache::{Cache, CacheError, CacheUsage};
 #[doc(hidden)]
 pub use cache::{CachedFile, ContentLabel, Folder, FolderFile, SharedObject};
 pub use error::ClientError;
+use first_attempt::FirstAttempt;
 pub use list::{Listing, Page};
 use mapped::MappedRead;
 pub use mapped::ObjectRef;
+use names::Ticket;
 pub use objects::{ObjectReader, ObjectWriter, Spool, SpoolingWriter, Staged};
 pub use options::{Options, Transport};
 pub use room::Room;
@@ -243,7 +246,17 @@ impl StarClient {
         condition: Condition,
     ) -> Result<CasOutcome, ClientError> {
         let body = RequestBody::Set { key, encoding, condition, request_id: RequestId::Unnamed };
-        outcome(self.call(Request { body, value }).await?.body)
+        let mut request = Request { body, value };
+        let began = Clock.now();
+        let mut first = FirstAttempt::new(self, &request, began);
+        let ticket = first.as_mut().and_then(|first| first.send(self, &mut request, began));
+        if let Some(first) = &mut first
+            && let Some(outcome) = first.outcome(self).await
+        {
+            return Ok(outcome);
+        }
+        let deadline = began + self.inner.options.give_up_after;
+        outcome(Box::pin(self.write_unnamed(request, deadline, ticket, first)).await.0?.body)
     }
 
     /// Returns whether `key` has an object.
@@ -360,22 +373,33 @@ impl StarClient {
     pub async fn call(&self, mut request: Request) -> Result<Response, ClientError> {
         let deadline = Clock.now() + self.inner.options.give_up_after;
         match request.body.request_id_mut() {
-            Some(RequestId::Unnamed) => self.write_unnamed(request, deadline).await.0,
-            _ => self.call_named(&request, deadline).await.0,
+            Some(RequestId::Unnamed) => self.write_unnamed(request, deadline, None, None).await.0,
+            _ => self.call_named(&request, deadline, None).await.0,
         }
     }
 
     /// Sends a write under a new request id. If a shard refuses this client's id, sends the refused parts again under the offered one.
-    async fn write_unnamed(&self, mut request: Request, mut deadline: Time) -> Outcome {
+    ///
+    /// With a `ticket`, the write has its first id already.
+    async fn write_unnamed(
+        &self,
+        mut request: Request,
+        mut deadline: Time,
+        mut ticket: Option<Ticket<'_>>,
+        mut first: Option<FirstAttempt>,
+    ) -> Outcome {
         let names = &self.inner.servers.names;
         let mut batch = many::ResentBatch::default();
         let mut large_since = servers::is_bulk(&request).then(|| Clock.now());
         loop {
-            let _ticket = match names.assign(&mut request.body, deadline).await {
-                Ok(ticket) => ticket,
-                Err(error) => return (Err(error), false),
+            let _ticket = match ticket.take() {
+                Some(ticket) => ticket,
+                None => match names.assign(&mut request.body, deadline).await {
+                    Ok(ticket) => ticket,
+                    Err(error) => return (Err(error), false),
+                },
             };
-            let outcome = self.call_named(&request, deadline).await;
+            let outcome = self.call_named(&request, deadline, first.take()).await;
             if let Some(began) = large_since.take() {
                 // The time that a large value has taken on a slow link does not count against the second attempt.
                 deadline = deadline + Clock.now().since(began);
@@ -394,8 +418,8 @@ impl StarClient {
     }
 
     /// Sends a request as it is; says, too, whether it may have been done before its last answer.
-    async fn call_named(&self, request: &Request, deadline: Time) -> Outcome {
-        let (answer, may_be_done) = self.call_whole(request, deadline).await;
+    async fn call_named(&self, request: &Request, deadline: Time, first: Option<FirstAttempt>) -> Outcome {
+        let (answer, may_be_done) = self.call_with_retries(request, deadline, false, first).await;
         match answer {
             Ok(response) if many::is_refused_in_part(&response.body) => {
                 let (answer, part_may_be_done) = self.ask_again_for_parts(request, response, deadline).await;

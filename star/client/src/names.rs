@@ -41,7 +41,7 @@ impl Names {
 
     /// Gives a write a new request id. Waits while too many older writes are unfinished.
     pub(super) async fn assign(&self, body: &mut RequestBody, deadline: Time) -> Result<Ticket<'_>, ClientError> {
-        let count = if let RequestBody::SetMany { entries, .. } = body { entries.len() as u64 } else { 1 };
+        let count = count_writes(body);
         if count > RequestId::WINDOW {
             let text = format!("the request has {count} writes, but the limit is {}; split it", RequestId::WINDOW);
             return Err(ClientError::refused(ErrorCode::TooLarge, text));
@@ -49,18 +49,24 @@ impl Names {
         loop {
             // It gets every notification from here on, also before it is polled.
             let moved = self.moved.notified();
-            {
-                let mut session = self.session.lock();
-                if let Some((first, behind)) = session.numbers.take(count) {
-                    session.ids.assign(body, first, behind);
-                    return Ok(Ticket { names: self, first, count });
-                }
+            if let Some(ticket) = self.try_assign(body) {
+                return Ok(ticket);
             }
             if tokio::time::timeout(deadline.since(Clock.now()), moved).await.is_err() {
                 let text = "this client has too many writes in flight; wait until some of them finish";
                 return Err(ClientError::refused(ErrorCode::Overloaded, text));
             }
         }
+    }
+
+    /// Like [`Self::assign`], but returns `None` where that would wait.
+    #[inline]
+    pub(super) fn try_assign(&self, body: &mut RequestBody) -> Option<Ticket<'_>> {
+        let count = count_writes(body);
+        let mut session = self.session.lock();
+        let (first, behind) = session.numbers.take(count)?;
+        session.ids.assign(body, first, behind);
+        Some(Ticket { names: self, first, count })
     }
 
     /// Takes the ids that the refusals of `sent` offer. Returns whether the refused writes may be sent again under those.
@@ -91,6 +97,10 @@ impl Drop for Ticket<'_> {
             self.names.moved.notify_waiters();
         }
     }
+}
+
+fn count_writes(body: &RequestBody) -> u64 {
+    if let RequestBody::SetMany { entries, .. } = body { entries.len() as u64 } else { 1 }
 }
 
 /// Returns whether a request changes objects.

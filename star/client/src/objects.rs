@@ -113,7 +113,7 @@ impl StarClient {
         if value.len() <= self.value_bytes_max() {
             let deadline = Clock.now() + self.inner.options.give_up_after;
             let body = RequestBody::Set { key: key.clone(), encoding, condition, request_id: RequestId::Unnamed };
-            match self.write_unnamed(Request { body, value: value.clone() }, deadline).await {
+            match self.write_unnamed(Request { body, value: value.clone() }, deadline, None, None).await {
                 // A value needs memory in one piece, but chunks can go to disk one by one. They are a second write, so no attempt
                 // of the first may have taken effect.
                 (Err(error), false) if error.has_code(ErrorCode::NoSpace) => {}

@@ -164,11 +164,11 @@ impl Room {
             Ok(ResponseBody::Error(failure)) => (Err(ClientError::Refused(failure)), false),
             Ok(body) => return outcome(body),
             // Another server may do it, or this one without the room. It is the same write, by its id.
-            Err(_) => client.call_named(&request, deadline).await,
+            Err(_) => client.call_named(&request, deadline, None).await,
         };
         sent.1 |= may_be_done;
         if names.renew(&mut request.body, &sent, deadline) {
-            sent = client.write_unnamed(request, deadline).await;
+            sent = client.write_unnamed(request, deadline, None, None).await;
         }
         let (answer, may_be_done) = sent;
         outcome(answer.map_err(|error| if may_be_done { error.with_unknown_outcome() } else { error })?.body)

@@ -201,6 +201,11 @@ impl Servers {
         self.next.fetch_add(1, Ordering::Relaxed)
     }
 
+    /// Returns the timeout of one attempt.
+    pub(super) fn limit(&self, time_left: Duration) -> Duration {
+        time_left.min(self.options.network.request_timeout).max(Duration::from_millis(1))
+    }
+
     /// Sends a request once. `alone`: on a connection of its own, where what counts is not the whole time but that bytes move.
     pub(super) async fn call_on(
         &self,
@@ -211,8 +216,7 @@ impl Servers {
     ) -> Result<Response, NetworkError> {
         let network = &self.options.network;
         if !alone {
-            let limit = time_left.min(network.request_timeout).max(Duration::from_millis(1));
-            return exchange(server, FrameKind::Request, request, limit).await;
+            return exchange(server, FrameKind::Request, request, self.limit(time_left)).await;
         }
         let mut header = Vec::new();
         request.encode_header(&mut header);
@@ -228,8 +232,7 @@ impl Servers {
         question: &Local,
         time_left: Duration,
     ) -> Result<ResponseBody, NetworkError> {
-        let limit = time_left.min(self.options.network.request_timeout).max(Duration::from_millis(1));
-        self.ask_local_within(server, question, limit).await
+        self.ask_local_within(server, question, self.limit(time_left)).await
     }
 
     /// The same for a question that is answered late on purpose.

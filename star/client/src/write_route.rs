@@ -23,7 +23,7 @@ use super::{
 };
 
 /// Another member is preferred only if it saves this long, and a quarter of its own latency.
-const MARGIN: Duration = Duration::from_micros(500);
+const MARGIN_NS: u64 = 500_000;
 
 /// At most one of this many writes goes to a server that is not the best, to measure it again.
 const WRITES_PER_TRIAL: usize = 32;
@@ -49,8 +49,8 @@ impl WriteLatency {
         self.nanoseconds.store(if before == 0 { took } else { took.min(before + before / 4) }, Relaxed);
     }
 
-    fn estimate(&self) -> Duration {
-        Duration::from_nanos(self.nanoseconds.load(Relaxed))
+    fn estimate_ns(&self) -> u64 {
+        self.nanoseconds.load(Relaxed)
     }
 }
 
@@ -73,20 +73,20 @@ impl WriteRoute {
         let members = || directory.members(star).filter(|server| !server.health.is_silent());
         let count = self.writes.fetch_add(1, Relaxed);
         // The first writes measure all members. So a client with only one write does not always wait for a distant leader.
-        let unmeasured = || members().filter(|server| server.health.write_latency.estimate().is_zero());
+        let unmeasured = || members().filter(|server| server.health.write_latency.estimate_ns() == 0);
         if let Some(index) = count.checked_rem(unmeasured().count()) {
             return unmeasured().nth(index).cloned();
         }
-        let cost = |server: &&Arc<Server>| match server.health.write_latency.estimate() {
+        let cost = |server: &&Arc<Server>| match server.health.write_latency.estimate_ns() {
             latency if Arc::ptr_eq(server, leader) => latency,
-            latency => latency + latency / 4 + MARGIN,
+            latency => latency + latency / 4 + MARGIN_NS,
         };
         let best = members().min_by_key(cost)?;
         let is_due = |server: &&Arc<Server>| {
             let interval = if Arc::ptr_eq(server, leader) { LEADER_TRIAL_INTERVAL } else { FOLLOWER_TRIAL_INTERVAL };
             !Arc::ptr_eq(server, best) && server.health.write_latency.trial.claim(now, interval)
         };
-        let has_trial = count.is_multiple_of(WRITES_PER_TRIAL) && cost(&best) > MARGIN;
+        let has_trial = count.is_multiple_of(WRITES_PER_TRIAL) && cost(&best) > MARGIN_NS;
         let trial = if has_trial { members().find(is_due) } else { None };
         Some(Arc::clone(trial.unwrap_or(best)))
     }
