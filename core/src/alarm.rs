@@ -1,6 +1,10 @@
 //! Timers for periodic work, which let one wake-up of a thread serve several jobs.
 
-use std::{os::fd::OwnedFd, time::Duration};
+use std::{
+    io,
+    os::fd::{AsFd, OwnedFd},
+    time::Duration,
+};
 
 use rustix::time::{
     ClockId, Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, clock_gettime, timerfd_create,
@@ -54,7 +58,7 @@ impl Alarm {
     /// Creates a timer of the kernel, or the default if that fails. Must be called in a runtime with I/O.
     #[allow(deprecated, reason = "its successor is unsafe, and this one is sound for a file that it owns")]
     pub fn of_kernel() -> Self {
-        let file = timerfd_create(TimerfdClockId::Boottime, TimerfdFlags::NONBLOCK | TimerfdFlags::CLOEXEC).ok();
+        let file = create_timer().ok();
         Self { timer: file.and_then(|file| AsyncFd::with_interest(file, Interest::READABLE).ok()), set_for: Time::ZERO }
     }
 
@@ -68,9 +72,7 @@ impl Alarm {
     async fn wait_in_kernel(&mut self, deadline: Time) -> Option<()> {
         let timer = self.timer.as_ref()?;
         if deadline != self.set_for {
-            let it_value = Timespec { tv_sec: (deadline.0 / SECOND_NS) as _, tv_nsec: (deadline.0 % SECOND_NS) as _ };
-            let once = Itimerspec { it_interval: Timespec::default(), it_value };
-            timerfd_settime(timer, TimerfdTimerFlags::ABSTIME, &once).ok()?;
+            set_timer(timer, deadline).ok()?;
             self.set_for = deadline;
         }
         // The file need not be read, because setting the timer resets it.
@@ -79,6 +81,18 @@ impl Alarm {
         }
         Some(())
     }
+}
+
+/// Creates a timer of the kernel that follows [`Clock`].
+pub(crate) fn create_timer() -> io::Result<OwnedFd> {
+    Ok(timerfd_create(TimerfdClockId::Boottime, TimerfdFlags::NONBLOCK | TimerfdFlags::CLOEXEC)?)
+}
+
+/// Makes a timer of [`create_timer`] readable from `deadline` on.
+pub(crate) fn set_timer(timer: impl AsFd, deadline: Time) -> io::Result<()> {
+    let it_value = Timespec { tv_sec: (deadline.0 / SECOND_NS) as _, tv_nsec: (deadline.0 % SECOND_NS) as _ };
+    timerfd_settime(timer, TimerfdTimerFlags::ABSTIME, &Itimerspec { it_interval: Timespec::default(), it_value })?;
+    Ok(())
 }
 
 #[cfg(test)]

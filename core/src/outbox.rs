@@ -142,6 +142,9 @@ impl Outbox {
     #[cfg(feature = "server")]
     #[inline]
     pub(crate) fn write_through(&mut self, tail: &[u8], try_write: impl FnOnce(&[IoSlice<'_>]) -> io::Result<usize>) {
+        if tail.is_empty() {
+            return;
+        }
         let mut sent = 0;
         if tail.len() >= WRITE_THROUGH_BYTES_MIN
             && let Some(queued) = self.only_slice()

@@ -30,6 +30,8 @@ const HIGH: ServerId = ServerId(1);
 const MIB: usize = 1 << 20;
 /// Messages from this number on are sent out of band.
 const OUT_OF_BAND: u64 = 1 << 32;
+/// The number of a message that may wait for another.
+const DEFERRED: u64 = 1 << 31;
 
 #[derive(Clone, Debug)]
 struct Numbered(u64, Bytes);
@@ -69,6 +71,9 @@ impl Protocol for Relay {
         let event = match input {
             Input::Control(message) if message.0 >= OUT_OF_BAND => {
                 return effects.send_out_of_band(self.other, &message);
+            }
+            Input::Control(message) if message.0 == DEFERRED => {
+                return effects.broadcast_later(&[self.other], &message);
             }
             Input::Control(message) => return effects.send(self.other, &message),
             Input::Request { token, .. } => return effects.reply(token, &ResponseBody::Done, &vec![0; 64 * MIB]),
@@ -362,4 +367,17 @@ fn an_out_of_band_connection_delivers_messages_and_is_no_greeting() {
     assert_eq!(link.message(), Some(0));
     assert_eq!(link.next(FrameKind::Hello).unwrap().0, ticket);
     assert!(second.is_silent());
+}
+
+#[test]
+fn a_deferred_message_leaves_with_the_next_one_or_alone() {
+    let [low, high] = [LOW, HIGH].map(Running::start);
+    low.link_to(high.port);
+    for number in 0..20 {
+        low.send(DEFERRED..DEFERRED + 1, 0);
+        low.send(number..number + 1, 0);
+        high.expect_events([DEFERRED, number].map(Event::Message));
+        low.send(DEFERRED..DEFERRED + 1, 0);
+        high.expect_events([Event::Message(DEFERRED)]);
+    }
 }

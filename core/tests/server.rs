@@ -65,7 +65,8 @@ impl Running {
         let thread = std::thread::spawn(move || {
             let runtime = runtime::Builder::new_current_thread().enable_all().build().unwrap();
             LocalSet::new().block_on(&runtime, async {
-                let server = Server::new(listener, limits).unwrap();
+                let mut server = Server::new(listener, limits).unwrap();
+                server.own_thread();
                 started.send(server.handle()).unwrap();
                 server.run(Sizes).await;
             });

@@ -14,8 +14,8 @@ use std::ops::Range;
 
 use bytes::{Buf, Bytes, BytesMut};
 
-use super::{CLIENT_PROTOCOL, Mismatch, PEER_PROTOCOL, Wire, from_postcard};
-use crate::admission::KEY_BYTES_LIMIT;
+use super::{CLIENT_PROTOCOL, Mismatch, PEER_PROTOCOL, ResponseBody, Wire, from_postcard, to_postcard};
+use crate::{admission::KEY_BYTES_LIMIT, store::Encoding};
 
 /// The first byte of every compact frame. A JSON message begins with the high byte of its length, which is always 0.
 pub const MAGIC: u8 = 0xA7;
@@ -255,7 +255,8 @@ impl Decoder {
     }
 
     /// Takes the next frame from the front of `input` without a copy, once all of it is there.
-    #[inline]
+    #[inline(always)]
+    #[allow(clippy::inline_always, reason = "the position in the input stays in a register")]
     pub(crate) fn decode_in_place<'a>(&mut self, input: &mut &'a [u8]) -> Result<Option<Frame<&'a [u8]>>, FrameError> {
         if self.skip_bytes > 0 {
             self.skip(input);
@@ -302,7 +303,8 @@ impl Decoder {
         Ok(Some(Frame::Json(text)))
     }
 
-    #[inline]
+    #[inline(always)]
+    #[allow(clippy::inline_always, reason = "the position in the input stays in a register")]
     fn decode_compact<'a>(&mut self, buffer: &mut &'a [u8]) -> Result<Option<Frame<&'a [u8]>>, FrameError> {
         if buffer.len() < FIXED_BYTES {
             return Ok(None);
@@ -367,16 +369,54 @@ pub fn encode_head<M: Wire>(kind: FrameKind, id: u64, message: &M, tail_bytes: u
 }
 
 /// Like [`encode_head`], for a header that `write` appends.
+#[inline]
 pub fn encode_with(kind: FrameKind, id: u64, tail_bytes: usize, out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
     let start = out.len();
-    let mut fixed = [0_u8; FIXED_BYTES];
-    fixed[..4].copy_from_slice(&kind.start());
-    fixed[8..12].copy_from_slice(&u32::try_from(tail_bytes).expect("a tail under 4 GiB").to_le_bytes());
-    fixed[12..20].copy_from_slice(&id.to_le_bytes());
-    out.extend_from_slice(&fixed);
+    out.extend_from_slice(&fixed_part(kind, id, tail_bytes));
     write(out);
     let header_bytes = (out.len() - start - FIXED_BYTES) as u32;
     out[start + 4..start + 8].copy_from_slice(&header_bytes.to_le_bytes());
+}
+
+/// Like [`encode_head`], for a response. The results of SET and GET bypass postcard.
+#[inline]
+pub fn encode_response(id: u64, body: &ResponseBody, tail_bytes: usize, out: &mut Vec<u8>) {
+    /// The variant, a version of at most ten bytes, and an encoding.
+    const BYTES_MAX: usize = FIXED_BYTES + 12;
+    let (variant, mut version, encoding) = match *body {
+        ResponseBody::Written { version } => (0, version.0, None),
+        ResponseBody::Value { version, encoding: Encoding::Raw } => (1, version.0, Some(0)),
+        _ => return encode_with(FrameKind::Response, id, tail_bytes, out, |out| to_postcard(body, out)),
+    };
+    let start = out.len();
+    out.extend_from_slice(&[0; BYTES_MAX]);
+    let frame = &mut out[start..start + BYTES_MAX];
+    frame[..FIXED_BYTES].copy_from_slice(&fixed_part(FrameKind::Response, id, tail_bytes));
+    frame[FIXED_BYTES] = variant;
+    let mut end = FIXED_BYTES + 1;
+    while version >= 0x80 {
+        frame[end] = version as u8 | 0x80;
+        version >>= 7;
+        end += 1;
+    }
+    frame[end] = version as u8;
+    end += 1;
+    if let Some(encoding) = encoding {
+        frame[end] = encoding;
+        end += 1;
+    }
+    frame[4] = (end - FIXED_BYTES) as u8;
+    out.truncate(start + end);
+}
+
+/// Returns the fixed part of a frame, with a header length of 0.
+#[inline]
+fn fixed_part(kind: FrameKind, id: u64, tail_bytes: usize) -> [u8; FIXED_BYTES] {
+    let mut fixed = [0; FIXED_BYTES];
+    fixed[..4].copy_from_slice(&kind.start());
+    fixed[8..12].copy_from_slice(&u32::try_from(tail_bytes).expect("a tail under 4 GiB").to_le_bytes());
+    fixed[12..].copy_from_slice(&id.to_le_bytes());
+    fixed
 }
 
 #[inline]
@@ -387,4 +427,23 @@ fn be_u64(bytes: &[u8]) -> u64 {
 #[inline]
 fn le_u32(bytes: &[u8]) -> u32 {
     u32::from_le_bytes(bytes[..4].try_into().expect("four bytes"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{ids::Version, message::Response};
+
+    #[test]
+    fn a_response_is_encoded_as_postcard_encodes_it() {
+        for version in (0..64).flat_map(|bit| [1 << bit, u64::MAX >> bit]).chain([0]).map(Version) {
+            let value = |encoding| ResponseBody::Value { version, encoding };
+            for body in [ResponseBody::Written { version }, value(Encoding::Raw), value(Encoding::Json)] {
+                let (mut direct, mut general) = (vec![9], vec![9]);
+                encode_response(!version.0, &body, 70_000, &mut direct);
+                encode_head(FrameKind::Response, !version.0, &Response::from(body), 70_000, &mut general);
+                assert_eq!(direct, general);
+            }
+        }
+    }
 }

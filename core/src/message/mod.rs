@@ -22,6 +22,8 @@ pub use local::{Capacity, ChunkId, Local, Notice, Position, RoomPlace, SERVICE_L
 pub use mismatch::{CLIENT_PROTOCOL, Mismatch, PEER_PROTOCOL};
 pub use object::{ObjectRequest, ObjectResponse, ReadPart, WriteOptions};
 pub use peer::{NoMessage, PeerMessage};
+#[cfg(feature = "server")]
+pub(crate) use request::decode_set;
 pub use request::{Condition, Request, RequestBody, SetEntry};
 pub use response::{ManyEntry, Response, ResponseBody};
 

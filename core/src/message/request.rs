@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::{ObjectRequest, Wire, from_postcard, to_postcard};
 use crate::{
     ids::{ClientId, RequestId, StarId, Version},
-    key::Key,
+    key::{Key, KeyRef},
     store::Encoding,
 };
 
@@ -191,7 +191,8 @@ impl Wire for Request {
 
 /// Reads the header of a plain [`RequestBody::Set`] of a typed client, which is what servers read most: in a third of the time. `None`
 /// says nothing.
-fn decode_set(header: &[u8]) -> Option<RequestBody> {
+#[inline]
+pub(crate) fn decode_set(header: &[u8]) -> Option<RequestBody> {
     let (&SET, rest) = header.split_first()? else { return None };
     let mut rest = rest;
     let key_bytes = number(&mut rest)?;
@@ -203,10 +204,13 @@ fn decode_set(header: &[u8]) -> Option<RequestBody> {
         _ => return None,
     };
     rest = after;
-    let client = ClientId { born: number(&mut rest)?, draw: number(&mut rest)? };
+    let client = ClientId { born: number(&mut rest)?, draw: random_number(&mut rest)? };
     let request_id = RequestId::Counted { client, number: number(&mut rest)?, behind: number(&mut rest)? };
-    let key = Key::new(str::from_utf8(key).ok()?);
-    rest.is_empty().then_some(RequestBody::Set { key, encoding, condition: Condition::Always, request_id })
+    if !rest.is_empty() {
+        return None;
+    }
+    let key = str::from_utf8(key).ok()?;
+    Some(RequestBody::Set { key: KeyRef::new(key).to_key(), encoding, condition: Condition::Always, request_id })
 }
 
 /// The numbers of [`RequestBody::Set`], [`Condition::Always`] and [`RequestId::Counted`] among their kinds.
@@ -215,17 +219,36 @@ const ALWAYS: u8 = 0;
 const COUNTED: u8 = 0;
 
 /// Takes a number from the front: seven bits a byte, the lowest first. `None` for what takes more than 63 bits.
+#[inline(always)]
+#[allow(clippy::inline_always, reason = "the position in the input stays in a register")]
 fn number(rest: &mut &[u8]) -> Option<u64> {
     let mut number = 0;
-    for place in 0..9 {
-        let (byte, after) = rest.split_first()?;
-        *rest = after;
+    for (place, byte) in rest.iter().take(9).enumerate() {
         number |= u64::from(byte & 0x7f) << (7 * place);
         if byte & 0x80 == 0 {
+            *rest = &rest[place + 1..];
             return Some(number);
         }
     }
     None
+}
+
+/// Like [`number`], and faster for a random one, which nearly always has nine bytes.
+#[inline(always)]
+#[allow(clippy::inline_always, reason = "the position in the input stays in a register")]
+fn random_number(rest: &mut &[u8]) -> Option<u64> {
+    const CONTINUES: u64 = 0x8080_8080_8080_8080;
+    let Some((&[low @ .., high @ ..0x80], after)) = rest.split_first_chunk::<9>() else { return number(rest) };
+    let mut bits = u64::from_le_bytes(low);
+    if bits & CONTINUES != CONTINUES {
+        return number(rest);
+    }
+    *rest = after;
+    // Each step closes the gaps between pairs of neighbours.
+    bits = (bits & 0x007f_007f_007f_007f) | (bits & 0x7f00_7f00_7f00_7f00) >> 1;
+    bits = (bits & 0x0000_3fff_0000_3fff) | (bits & 0x3fff_0000_3fff_0000) >> 2;
+    bits = (bits & 0x0000_0000_0fff_ffff) | (bits & 0x0fff_ffff_0000_0000) >> 4;
+    Some(bits | u64::from(high) << 56)
 }
 
 #[cfg(test)]
@@ -244,7 +267,10 @@ mod tests {
             set("k", Encoding::Raw, 1, 0, 0, 0),
             set(&"ä".repeat(200), Encoding::Json, u64::MAX >> 1, u64::MAX >> 1, 1 << 40, 8191),
         ];
-        for body in &sets {
+        let draws = (0..63).flat_map(|bit| [1 << bit, 1 << 62 | 1 << bit]);
+        for body in
+            &sets.into_iter().chain(draws.map(|draw| set("k", Encoding::Raw, 1, draw, 1 << 60, 0))).collect::<Vec<_>>()
+        {
             let mut header = Vec::new();
             to_postcard(body, &mut header);
             assert_eq!(decode_set(&header).as_ref(), Some(body));

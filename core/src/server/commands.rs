@@ -1,10 +1,10 @@
 //! The command queue: how other threads reach a running server.
 
-use std::rc::Rc;
+use std::{rc::Rc, sync::Arc};
 
 use tokio::sync::mpsc;
 
-use super::{Hello, OffloadedConnection, Peer, Shared, connection, io::Io, links, turn};
+use super::{Hello, OffloadedConnection, Peer, Shared, connection, io::Io, links, poller::Signals, turn};
 use crate::{
     ids::ServerId,
     protocol::{Input, Protocol},
@@ -15,7 +15,6 @@ pub(super) enum Command<P: Protocol> {
     Join(Hello),
     Input(Input<P::Message, P::Control>),
     Peers(Vec<Peer>),
-    Turn,
     FailLink(ServerId, bool),
     TakeBack(Box<OffloadedConnection>),
     Stop,
@@ -24,11 +23,12 @@ pub(super) enum Command<P: Protocol> {
 /// The command queue's open end. Any thread may hold one.
 pub struct Handle<P: Protocol> {
     pub(super) queue: mpsc::UnboundedSender<Command<P>>,
+    pub(super) signals: Arc<Signals>,
 }
 
 impl<P: Protocol> Clone for Handle<P> {
     fn clone(&self) -> Self {
-        Self { queue: self.queue.clone() }
+        Self { queue: self.queue.clone(), signals: Arc::clone(&self.signals) }
     }
 }
 
@@ -52,7 +52,7 @@ impl<P: Protocol> Handle<P> {
 
     /// Has the protocol end a turn: something that it looks at then has changed.
     pub fn end_turn(&self) {
-        self.send(Command::Turn);
+        self.signals.request_turn();
     }
 
     /// Says which servers there are (this one may be among them); links to others are dropped. Means nothing before
@@ -84,6 +84,7 @@ impl<P: Protocol> Handle<P> {
     fn send(&self, command: Command<P>) {
         // A server that has ended needs no more commands.
         let _ = self.queue.send(command);
+        self.signals.interrupt();
     }
 }
 
@@ -115,11 +116,6 @@ pub(super) async fn drain_queue<P: Protocol + 'static>(
                     state.reach.set(peers.iter().map(|peer| peer.id), now);
                     drop(state);
                     links.set(shared, peers);
-                }
-                Command::Turn => {
-                    let mut state = shared.state.borrow_mut();
-                    state.ticks.has_background_work = true;
-                    shared.turn_due(&mut state);
                 }
                 Command::FailLink(to, failed) => shared.with_io(|io| io.fail_link(to, failed)),
                 Command::TakeBack(connection) => connection::came_back(shared, *connection),

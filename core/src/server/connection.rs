@@ -296,13 +296,14 @@ impl<P: Protocol> Handler<'_, P> {
                 };
                 *frames += 1;
                 let decoded = self.reader.inputs.len();
+                let is_compact = matches!(frame, frame::Frame::Compact { .. });
                 let screened = if self.is_restricted { self.screen(&frame) } else { None };
                 if screened.unwrap_or_else(|| self.on_frame(frame, received, rest)) == Next::End {
                     self.step_inputs();
                     return Next::End;
                 }
                 // A frame that was handled at once may have changed what is allowed.
-                if self.reader.inputs.len() != decoded + 1 || !matches!(frame, frame::Frame::Compact { .. }) {
+                if self.reader.inputs.len() != decoded + 1 || !is_compact || rest.is_empty() {
                     break;
                 }
             }
@@ -313,12 +314,16 @@ impl<P: Protocol> Handler<'_, P> {
     }
 
     /// Steps the protocol through the decoded inputs. Leaves those of a client that has to read its responses first.
+    #[inline]
     fn step_inputs(&mut self) {
+        if !self.reader.inputs.is_empty() {
+            self.step_some_inputs();
+        }
+    }
+
+    fn step_some_inputs(&mut self) {
         let State { protocol, io, .. } = &mut *self.state;
         let inputs = &mut self.reader.inputs;
-        if inputs.is_empty() {
-            return;
-        }
         if inputs.len() > 1 {
             protocol.expect(inputs);
         }

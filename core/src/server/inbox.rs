@@ -76,6 +76,7 @@ pub(super) struct SharedBuffer {
 }
 
 impl SharedBuffer {
+    #[inline]
     fn take(&mut self) -> Vec<u8> {
         let mut bytes = take(&mut self.plain);
         if bytes.capacity() == 0 {
@@ -167,10 +168,13 @@ impl Inbox {
     }
 
     /// Keeps the unparsed end of `received`.
+    #[inline]
     pub(super) fn keep_frames(&mut self, received: &Received, rest: &[u8]) {
         self.frame_bytes = 0;
         self.frames_buffer_bytes = self.frames_buffer_bytes.max(received.bytes().len());
-        if rest.len() < self.frames_buffer_bytes / 2 || rest.is_empty() {
+        if rest.is_empty() {
+            self.frames_buffer_bytes = 0;
+        } else if rest.len() < self.frames_buffer_bytes / 2 {
             *self = Self::with_frames(rest);
         } else {
             self.frames = received.keep(rest);
@@ -214,6 +218,7 @@ impl Inbox {
     /// Reads once. Returns the bytes to parse, unless a long frame is still incomplete.
     ///
     /// If `is_memory_short`, it reads little beyond the current frame, because the rest might have to wait here.
+    #[inline]
     pub(super) fn read(
         &mut self,
         mut socket: &TcpStream,

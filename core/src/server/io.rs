@@ -52,6 +52,12 @@ impl ConnectionId {
         self.slot as usize
     }
 
+    /// Returns the connection, and leaves the other fields of [`Io`] free.
+    #[inline]
+    pub(super) fn find(self, connections: &mut [Option<Connection>]) -> Option<&mut Connection> {
+        connections.get_mut(self.slot())?.as_mut().filter(|connection| connection.id.number == self.number)
+    }
+
     pub(crate) fn token(self, request: u64) -> Token {
         Token { connection: u64::from(self.slot) | u64::from(self.number) << 32, request }
     }
@@ -99,7 +105,7 @@ pub(crate) struct Connection {
     /// Requests that are not answered.
     pub(crate) under_way: usize,
     /// The operations and start times of those requests, by id, if metrics are recorded.
-    starts: Map<u64, metrics::Start>,
+    starts: metrics::Starts,
     /// Whether the client speaks JSON: then it gets its answers in the order of its requests.
     pub(crate) speaks_json: bool,
     pub(super) ordered: OrderedResponses,
@@ -137,6 +143,22 @@ impl Connection {
     #[inline]
     pub(super) fn unsent_bytes(&self) -> usize {
         self.tls.as_ref().map_or(0, |tls| tls.unsent_bytes())
+    }
+
+    /// Updates its part of `total_bytes`, the memory of the responses that clients have not read.
+    #[inline]
+    pub(super) fn count_unread(&mut self, total_bytes: &mut usize) {
+        let bytes = if self.link.is_some() { 0 } else { self.outbox.held_bytes() + self.unsent_bytes() };
+        *total_bytes = *total_bytes + bytes - std::mem::replace(&mut self.unread_bytes, bytes);
+    }
+
+    /// Counts its output, and adds it to `dirty`.
+    #[inline]
+    fn schedule_flush(&mut self, dirty: &mut Vec<ConnectionId>, unread_bytes: &mut usize) {
+        self.count_unread(unread_bytes);
+        if !std::mem::replace(&mut self.is_dirty, true) {
+            dirty.push(self.id);
+        }
     }
 
     #[inline]
@@ -254,7 +276,7 @@ impl Io {
             begun: false,
             greets: false,
             under_way: 0,
-            starts: Map::default(),
+            starts: metrics::Starts::default(),
             speaks_json: false,
             ordered: OrderedResponses::default(),
             frames: 0,
@@ -368,7 +390,7 @@ impl Io {
 
     #[inline]
     pub(crate) fn get(&mut self, id: ConnectionId) -> Option<&mut Connection> {
-        self.connections.get_mut(id.slot())?.as_mut().filter(|connection| connection.id.number == id.number)
+        id.find(&mut self.connections)
     }
 
     pub(crate) fn ids(&self) -> Vec<ConnectionId> {

@@ -19,6 +19,7 @@ mod local;
 mod offload;
 mod operation;
 mod pipeline;
+mod poller;
 mod reach;
 mod standby;
 mod supervisor;
@@ -49,6 +50,7 @@ pub use listen::{BindError, bind, bind_for};
 use load::LoadMeter;
 pub use local::{LocalOutcome, LocalService};
 pub use offload::{OffloadState, OffloadedConnection, ReaderHandoff, ReaderMetrics};
+use poller::Poller;
 use reach::Reach;
 pub use standby::stand_by;
 pub use supervisor::FatalError;
@@ -60,7 +62,6 @@ use tokio::{
     task::JoinHandle,
 };
 use tracing::debug;
-use turn::Poller;
 
 use crate::{
     ids::{Incarnation, ServerId},
@@ -168,8 +169,6 @@ pub struct Server<P: Protocol> {
 pub(crate) struct Shared<P: Protocol> {
     state: RefCell<State<P>>,
     supervisor: Rc<Supervisor>,
-    /// Notified when output begins to wait for a timer.
-    has_deferred: Notify,
     /// Notified by the first input while the server skips ticks.
     resume_ticks: Notify,
     /// Notifies its waiters once a second, with a tick.
@@ -202,8 +201,6 @@ pub(crate) struct State<P: Protocol> {
     turn_is_due: bool,
     /// Wakes the task of the turns.
     turn_waker: Waker,
-    /// Whether the timer for deferred output runs.
-    later_is_due: bool,
 }
 
 impl<P: Protocol + 'static> Server<P> {
@@ -216,8 +213,8 @@ impl<P: Protocol + 'static> Server<P> {
         let security = Arc::new(Security::without_keys(listener.local_addr()?));
         let listener = TcpListener::from_std(listener)?;
         let (sender, queue) = mpsc::unbounded_channel();
-        let handle = Handle { queue: sender };
-        let poller = Poller::new()?;
+        let poller = Poller::new(&listener)?;
+        let handle = Handle { queue: sender, signals: Arc::clone(&poller.signals) };
         Ok(Self {
             listener,
             io: Io::new(limits, poller.registry()?),
@@ -241,6 +238,11 @@ impl<P: Protocol + 'static> Server<P> {
     /// The command queue's open end.
     pub fn handle(&self) -> Handle<P> {
         self.handle.clone()
+    }
+
+    /// Lets the server delay the thread's other tasks by some milliseconds while it is busy, which shortens its turns.
+    pub fn own_thread(&mut self) {
+        self.poller.may_block = true;
     }
 
     /// Has the server hand on connections to the control plane, from its start on.
@@ -347,12 +349,10 @@ impl<P: Protocol + 'static> Server<P> {
             lease_wait: LeaseWait::new(self.lease_renewal_interval),
             turn_is_due: false,
             turn_waker: Waker::noop().clone(),
-            later_is_due: false,
         };
         let shared = Rc::new(Shared {
             state: RefCell::new(state),
             supervisor: self.supervisor,
-            has_deferred: Notify::new(),
             resume_ticks: Notify::new(),
             each_second: Notify::new(),
             lease_wait_ended: Notify::new(),
@@ -368,7 +368,6 @@ impl<P: Protocol + 'static> Server<P> {
         let turns = shared.supervisor.spawn(turn::run_turns(Rc::clone(&shared), self.poller));
         let tasks = [
             shared.supervisor.spawn(accept(Rc::clone(&shared), self.listener)),
-            shared.supervisor.spawn(turn::send_deferred(Rc::clone(&shared))),
             shared.supervisor.spawn(timers::tick(Rc::clone(&shared), self.observer, self.reporter, self.recalls_reads)),
         ];
         let main = async {

@@ -60,11 +60,8 @@ impl Io {
     /// Keeps count of what waits for a client.
     #[inline]
     pub(super) fn count_unread(&mut self, id: ConnectionId) {
-        if let Some(connection) = self.get(id) {
-            let now =
-                if connection.link.is_some() { 0 } else { connection.outbox.held_bytes() + connection.unsent_bytes() };
-            let before = std::mem::replace(&mut connection.unread_bytes, now);
-            self.unread_bytes = self.unread_bytes + now - before;
+        if let Some(connection) = id.find(&mut self.connections) {
+            connection.count_unread(&mut self.unread_bytes);
         }
     }
 
@@ -78,13 +75,17 @@ impl Io {
             _ => value_bytes,
         };
         let (waiting, bytes_max) = (self.unread_bytes, self.limits.unread_bytes_max);
-        (bytes > SMALL_ANSWER_BYTES && waiting > 0 && waiting + bytes > bytes_max).then(|| {
-            let text = format!(
-                "the server has {waiting} bytes of responses that clients have not read; the limit is {bytes_max} \
-                 ([limits] unread_bytes_max). Retry later"
-            );
-            ResponseBody::error(ErrorCode::Overloaded, text)
-        })
+        (bytes > SMALL_ANSWER_BYTES && waiting > 0 && waiting + bytes > bytes_max).then(|| self.too_much_unread())
+    }
+
+    #[cold]
+    fn too_much_unread(&self) -> ResponseBody {
+        let text = format!(
+            "the server has {} bytes of responses that clients have not read; the limit is {} ([limits] unread_bytes_max). \
+             Retry later",
+            self.unread_bytes, self.limits.unread_bytes_max
+        );
+        ResponseBody::error(ErrorCode::Overloaded, text)
     }
 
     /// Once a second: gives back what idle connections keep, and closes clients that have stopped reading where others need

@@ -296,7 +296,8 @@ pub fn spawn_server<P: Protocol<Message: Send, Control: Send> + 'static>(
         star_control::clock::PlaneClock::use_kernel_timers();
         let work = async move {
             match Server::new(listener, limits) {
-                Ok(server) => {
+                Ok(mut server) => {
+                    server.own_thread();
                     // Nobody waits for it only if whoever started the server has gone.
                     let _ = started.send(Ok(server.handle()));
                     work(server).await;

@@ -6,8 +6,7 @@ use star_core::{
     KeyRef,
     message::{
         ResponseBody,
-        frame::{FrameKind, NextRead, ReadFrame, encode_with, next_read},
-        to_postcard,
+        frame::{NextRead, ReadFrame, encode_response, next_read},
     },
     security::Rights,
 };
@@ -118,7 +117,7 @@ impl Responder {
                     break;
                 }
                 let Some(body) = look_up(reader, batch, *key, value) else { break };
-                encode_with(FrameKind::Response, read.id, value.len(), output, |out| to_postcard(&body, out));
+                encode_response(read.id, &body, value.len(), output);
                 output.extend_from_slice(value);
                 answered += 1;
                 bytes += value.len();
@@ -158,7 +157,10 @@ fn look_up(reader: &Reader, batch: &mut Batch<'_>, key: KeyRef<'_>, value: &mut 
 mod tests {
     use star_core::{
         Incarnation, Key, StarId, Time, Version,
-        message::{Request, RequestBody, frame::encode},
+        message::{
+            Request, RequestBody,
+            frame::{FrameKind, encode},
+        },
         store::{Commit, Encoding, GroupAccess, Hint, prelude::*},
     };
     use star_objstore::{MappedStore, Options};

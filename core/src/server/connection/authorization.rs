@@ -3,10 +3,10 @@
 use super::{Handler, Next};
 use crate::{
     message::{
-        Request, ResponseBody,
+        ResponseBody,
         frame::{self, Frame, FrameKind},
     },
-    protocol::Protocol,
+    protocol::{Input, Protocol},
     security::{
         Access, Action, Denial, Refusal,
         login::{self, Login},
@@ -65,15 +65,19 @@ impl<P: Protocol> Handler<'_, P> {
         if self.is_restricted { self.authorize_restricted(|access| access.authorize(action)) } else { Ok(()) }
     }
 
-    /// Checks a request, and may narrow it.
-    #[inline]
-    pub(super) fn authorize_request(&mut self, frame_id: u64, request: &mut Request) -> Result<(), Box<Denial>> {
-        if self.is_restricted {
-            let now = self.now;
-            self.authorize_restricted(|access| access.authorize_request(now, frame_id, request))
-        } else {
-            Ok(())
-        }
+    /// Checks the request that was queued last, and may narrow it. A refused one leaves the queue.
+    #[inline(never)]
+    pub(super) fn authorize_last_request(&mut self) -> Next {
+        let Some(Input::Request { token, request }) = self.reader.inputs.last_mut() else { return Next::Read };
+        let frame_id = token.request;
+        let decision = match self.state.io.get(self.id) {
+            Some(connection) => connection.access.authorize_request(self.now, frame_id, request),
+            None => Err(Access::default().deny(Refusal::NoKey)),
+        };
+        let Err(denial) = decision else { return Next::Read };
+        let operation = Operation::of(&request.body);
+        self.reader.inputs.pop();
+        self.deny_operation(frame_id, operation, Box::new(denial))
     }
 
     #[inline(never)]

@@ -10,7 +10,7 @@ use crate::{
     error::{ErrorCode, Failure},
     gateways,
     message::{
-        Asked, Fault, Local, Request, RequestBody, ResponseBody, Wire,
+        Asked, Fault, Local, Request, RequestBody, ResponseBody, Wire, decode_set,
         frame::{Frame, FrameError, FrameKind},
         from_postcard, json,
     },
@@ -36,7 +36,14 @@ impl<P: Protocol> Handler<'_, P> {
             Frame::Compact { kind: FrameKind::Request, id, header, tail } => {
                 self.state.load.reads += u64::from(is_read);
                 self.state.load.writes += u64::from(!is_read);
-                self.on_request(id, header, received.keep(tail))
+                let value = received.keep(tail);
+                if id != JSON_REQUEST
+                    && let Some(body) = decode_set(header)
+                {
+                    self.begin_request();
+                    return self.submit(id, Request { body, value });
+                }
+                self.on_request(id, header, value)
             }
             other => {
                 self.step_inputs();
@@ -149,15 +156,12 @@ impl<P: Protocol> Handler<'_, P> {
 
     /// Queues a request that has begun for the protocol, unless the client lacks the right.
     #[inline]
-    fn submit(&mut self, frame_id: u64, mut request: Request) -> Next {
-        if let Err(denial) = self.authorize_request(frame_id, &mut request) {
-            return self.deny_operation(frame_id, Operation::of(&request.body), denial);
-        }
+    fn submit(&mut self, frame_id: u64, request: Request) -> Next {
         self.reader.inputs.push(Input::Request { token: self.id.token(frame_id), request });
-        Next::Read
+        if self.is_restricted { self.authorize_last_request() } else { Next::Read }
     }
 
-    #[inline]
+    #[inline(never)]
     fn on_request(&mut self, frame_id: u64, header: &[u8], tail: Bytes) -> Next {
         if frame_id == JSON_REQUEST {
             return self.refuse_reserved_id();

@@ -79,6 +79,9 @@ impl Io {
             connection.partial_age_s = 0;
         }
         let before = std::mem::replace(&mut connection.partial_bytes, bytes);
+        if before == 0 && bytes == 0 {
+            return None;
+        }
         self.partial_bytes = self.partial_bytes + bytes - before;
         if has_ended && before > 0 {
             self.on_frame_ended(id, before);

@@ -6,10 +6,8 @@ use super::{ConnectionId, Io, JSON_REQUEST};
 use crate::{
     memory::LargeResponse,
     message::{
-        ResponseBody,
-        frame::{self, FrameKind},
+        ResponseBody, frame,
         json::{self, Piece},
-        to_postcard,
     },
     protocol::Token,
 };
@@ -32,8 +30,8 @@ impl Io {
         if let Some(refusal) = self.refuse_answer(body, value_bytes).filter(|_| permit.is_none()) {
             return self.respond(token, &refusal, &[]);
         }
-        self.record_response(token, body, value_bytes);
-        let Some(connection) = self.get(id) else { return };
+        let Some(connection) = id.find(&mut self.connections) else { return };
+        self.recorder.record_response(&mut connection.starts, token.request, body, value_bytes);
         connection.access.end_request(token.request);
         let under_way = connection.under_way.min(1);
         connection.under_way -= under_way;
@@ -41,8 +39,7 @@ impl Io {
         let (pieces, encoded_bytes) = if token.request == JSON_REQUEST {
             json::response_pieces(body, &values)
         } else {
-            let out = connection.outbox.open();
-            frame::encode_with(FrameKind::Response, token.request, value_bytes, out, |out| to_postcard(body, out));
+            frame::encode_response(token.request, body, value_bytes, connection.outbox.open());
             (values.into_iter().map(Piece::Ready).collect(), value_bytes)
         };
         connection.outbox.push_response(pieces, encoded_bytes, value_bytes, permit);

@@ -4,6 +4,7 @@
 
 use super::{ConnectionId, Io};
 use crate::{
+    collections::Map,
     error::ErrorCode,
     message::{Request, ResponseBody},
     metrics::{History, OperationMetrics, RequestMetrics, Traffic},
@@ -15,13 +16,51 @@ use crate::{
 type Totals = [OperationMetrics; Operation::NAMES.len()];
 
 /// A request's operation, and when the server began to handle it.
-pub(super) type Start = (Operation, Time);
+type Start = (Operation, Time);
+
+/// The starts of a connection's requests in flight, by id. Clients mostly count their ids, so the low bits select a slot.
+#[derive(Debug, Default)]
+pub(super) struct Starts {
+    /// None, or a power of two.
+    slots: Vec<Option<(u64, Start)>>,
+    /// The requests whose slot was taken.
+    overflow: Map<u64, Start>,
+}
+
+impl Starts {
+    #[inline]
+    fn slot(&mut self, id: u64) -> Option<&mut Option<(u64, Start)>> {
+        let index = id as usize & self.slots.len().wrapping_sub(1);
+        self.slots.get_mut(index)
+    }
+
+    #[inline]
+    fn insert(&mut self, id: u64, start: Start, in_flight: usize) {
+        match self.slot(id) {
+            Some(slot @ None) => *slot = Some((id, start)),
+            _ => self.insert_in_overflow(id, start, in_flight),
+        }
+    }
+
+    #[cold]
+    fn insert_in_overflow(&mut self, id: u64, start: Start, in_flight: usize) {
+        self.overflow.insert(id, start);
+        if in_flight > self.slots.len() {
+            self.overflow.extend(self.slots.drain(..).flatten());
+            self.slots.resize(in_flight.next_power_of_two(), None);
+        }
+    }
+
+    #[inline]
+    fn remove(&mut self, id: u64) -> Option<Start> {
+        let found = self.slot(id).and_then(|slot| slot.take_if(|(own, _)| *own == id));
+        found.map(|(_, start)| start).or_else(|| self.overflow.remove(&id))
+    }
+}
 
 #[derive(Debug, Default)]
 pub(super) struct Recorder {
     is_enabled: bool,
-    /// The latest request, until it is answered. Most reads are answered at once, and so never enter their connection's table.
-    latest: Option<(Token, Start)>,
     /// The requests that this turn has answered, run-length encoded.
     answered: Vec<(Start, u64)>,
     totals: Totals,
@@ -46,26 +85,10 @@ impl Io {
     #[inline]
     pub(in crate::server) fn record_start(&mut self, token: Token, operation: Operation, now: Time) {
         if self.recorder.is_enabled
-            && let Some((earlier, start)) = self.recorder.latest.replace((token, (operation, now)))
-            && let Some(connection) = self.get(ConnectionId::from_token(earlier))
+            && let Some(connection) = self.get(ConnectionId::from_token(token))
         {
-            connection.starts.insert(earlier.request, start);
+            connection.starts.insert(token.request, (operation, now), connection.under_way);
         }
-    }
-
-    #[inline]
-    pub(super) fn record_response(&mut self, token: Token, body: &ResponseBody, value_bytes: usize) {
-        if !self.recorder.is_enabled {
-            return;
-        }
-        let start = match self.recorder.latest.take_if(|(latest, _)| *latest == token) {
-            Some((_, start)) => start,
-            None => {
-                let Some(connection) = self.get(ConnectionId::from_token(token)) else { return };
-                connection.starts.remove(&token.request).unwrap_or_else(|| (Operation::Other, Clock.now()))
-            }
-        };
-        self.recorder.count(start, body, value_bytes);
     }
 
     /// Counts an error that belongs to no request id.
@@ -117,20 +140,18 @@ impl Io {
 
 impl Recorder {
     #[inline]
+    pub(super) fn record_response(&mut self, starts: &mut Starts, id: u64, body: &ResponseBody, value_bytes: usize) {
+        if self.is_enabled {
+            self.count(starts.remove(id).unwrap_or_else(|| (Operation::Other, Clock.now())), body, value_bytes);
+        }
+    }
+
+    #[inline]
     fn count(&mut self, start: Start, body: &ResponseBody, value_bytes: usize) {
         let totals = &mut self.totals[start.0 as usize];
         totals.sent_bytes += value_bytes as u64;
-        let outcome = match body {
-            ResponseBody::Many(entries) => {
-                entries.iter().map(|entry| &entry.body).find(|body| matches!(body, ResponseBody::Error(_)))
-            }
-            _ => Some(body),
-        };
-        // That refusal is the expected response to a client's probe.
-        if let Some(ResponseBody::Error(failure)) = outcome
-            && (start.0, failure.code) != (Operation::Status, ErrorCode::BadRequest)
-        {
-            totals.count_errors(failure.code.name(), 1);
+        if matches!(body, ResponseBody::Many(_) | ResponseBody::Error(_)) {
+            count_error(totals, start.0, body);
         }
         match self.answered.last_mut() {
             Some((last, count)) if *last == start => *count += 1,
@@ -139,10 +160,41 @@ impl Recorder {
     }
 }
 
+/// Counts a response's first error, if it has one.
+fn count_error(totals: &mut OperationMetrics, operation: Operation, body: &ResponseBody) {
+    let outcome = match body {
+        ResponseBody::Many(entries) => {
+            entries.iter().map(|entry| &entry.body).find(|body| matches!(body, ResponseBody::Error(_)))
+        }
+        _ => Some(body),
+    };
+    // That refusal is the expected response to a client's probe.
+    if let Some(ResponseBody::Error(failure)) = outcome
+        && (operation, failure.code) != (Operation::Status, ErrorCode::BadRequest)
+    {
+        totals.count_errors(failure.code.name(), 1);
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::{admission::refuse_key, key::Key, message::RequestBody};
+
+    #[test]
+    fn each_request_finds_its_start_whatever_the_ids() {
+        for step in [1, 3, 64, 1 << 40] {
+            let mut starts = Starts::default();
+            for count in [100, 7, 300] {
+                (0..count).for_each(|n| starts.insert(n * step, (Operation::Set, Time(n)), n as usize + 1));
+                for n in (0..count).rev() {
+                    assert_eq!(starts.remove(n * step), Some((Operation::Set, Time(n))));
+                    assert_eq!(starts.remove(n * step), None);
+                }
+            }
+            assert!(starts.slots.len() <= 512);
+        }
+    }
 
     #[test]
     fn a_probe_is_neither_a_read_nor_an_error() {

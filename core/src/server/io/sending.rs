@@ -6,6 +6,7 @@ use std::{
     net::{Shutdown, TcpStream},
 };
 
+use rustix::net::{SendFlags, send};
 use tokio::sync::watch;
 use tracing::debug;
 
@@ -16,7 +17,7 @@ use crate::{
     message::{
         ResponseBody, Wire,
         frame::{self, FrameKind},
-        json, to_postcard,
+        json,
     },
     outbox::Outbox,
     protocol::{Effects, Token},
@@ -29,7 +30,7 @@ use crate::{
 fn try_write(socket: Option<&TcpStream>, tls: &mut Option<Box<Session>>, slices: &[IoSlice<'_>]) -> io::Result<usize> {
     let mut socket = socket.ok_or(io::ErrorKind::NotConnected)?;
     match (tls, slices) {
-        (None, [only]) => socket.write(only),
+        (None, [only]) => Ok(send(socket, only, SendFlags::NOSIGNAL)?),
         (None, _) => socket.write_vectored(slices),
         (Some(session), _) => session.write(slices, |bytes| socket.write(bytes)),
     }
@@ -56,11 +57,8 @@ impl Io {
     /// Counts a connection's output, and includes it in the next flush.
     #[inline]
     pub(super) fn schedule_flush(&mut self, id: ConnectionId) {
-        let Some(connection) = self.get(id) else { return };
-        let was_dirty = std::mem::replace(&mut connection.is_dirty, true);
-        self.count_unread(id);
-        if !was_dirty {
-            self.dirty.push(id);
+        if let Some(connection) = id.find(&mut self.connections) {
+            connection.schedule_flush(&mut self.dirty, &mut self.unread_bytes);
         }
     }
 
@@ -86,7 +84,7 @@ impl Io {
             if as_json {
                 json::response(body, &[], out);
             } else {
-                frame::encode_with(FrameKind::Response, 0, 0, out, |out| to_postcard(body, out));
+                frame::encode_response(0, body, 0, out);
             }
         });
     }
@@ -109,8 +107,15 @@ impl Io {
         self.dirty.clear();
     }
 
-    /// Whether any output waits for [`Io::schedule_deferred`].
-    pub(crate) fn has_deferred(&self) -> bool {
+    /// Returns whether any output still waits for [`Io::schedule_deferred`].
+    #[inline]
+    pub(crate) fn has_deferred(&mut self) -> bool {
+        self.later.retain(|id| {
+            id.find(&mut self.connections).is_some_and(|connection| {
+                connection.is_later = connection.has_output();
+                connection.is_later
+            })
+        });
         !self.later.is_empty()
     }
 
@@ -259,10 +264,11 @@ impl Io {
     #[inline]
     pub(in crate::server) fn respond(&mut self, token: Token, body: &ResponseBody, value: &[u8]) {
         let id = ConnectionId::from_token(token);
-        let refusal = self.refuse_answer(body, value.len());
-        let (body, value) = refusal.as_ref().map_or((body, value), |refusal| (refusal, &[]));
-        self.record_response(token, body, value.len());
-        let Some(connection) = self.get(id) else { return };
+        if let Some(refusal) = self.refuse_answer(body, value.len()) {
+            return self.respond(token, &refusal, &[]);
+        }
+        let Some(connection) = id.find(&mut self.connections) else { return };
+        self.recorder.record_response(&mut connection.starts, token.request, body, value.len());
         connection.access.end_request(token.request);
         let under_way = connection.under_way.min(1);
         connection.under_way -= under_way;
@@ -272,7 +278,7 @@ impl Io {
         } else if token.request == JSON_REQUEST {
             json::response(body, value, out);
         } else {
-            frame::encode_with(FrameKind::Response, token.request, value.len(), out, |out| to_postcard(body, out));
+            frame::encode_response(token.request, body, value.len(), out);
             let Connection { outbox, socket, tls, is_blocked, is_held, unread_age_s, .. } = connection;
             outbox.write_through(value, |slices| {
                 if *is_blocked || *is_held {
@@ -283,6 +289,6 @@ impl Io {
             });
         }
         self.under_way -= under_way;
-        self.schedule_flush(id);
+        connection.schedule_flush(&mut self.dirty, &mut self.unread_bytes);
     }
 }

@@ -20,7 +20,6 @@ use star_core::{
     message::{
         Request, ResponseBody, Wire,
         frame::{self, Frame, FrameKind},
-        to_postcard,
     },
     protocol::{Effects, Input, Load, Protocol, TICK_MS, Token},
 };
@@ -253,7 +252,7 @@ impl<M: Wire> Effects<M> for Sockets {
         let index = token.connection as usize;
         let output = &mut self.get(index).output;
         let is_first = output.is_empty();
-        frame::encode_with(FrameKind::Response, token.request, value.len(), output, |out| to_postcard(body, out));
+        frame::encode_response(token.request, body, value.len(), output);
         output.extend_from_slice(value);
         self.due.extend(is_first.then_some(index));
     }
