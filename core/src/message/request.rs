@@ -209,8 +209,8 @@ pub(crate) fn decode_set(header: &[u8]) -> Option<RequestBody> {
     if !rest.is_empty() {
         return None;
     }
-    let key = str::from_utf8(key).ok()?;
-    Some(RequestBody::Set { key: KeyRef::new(key).to_key(), encoding, condition: Condition::Always, request_id })
+    let key = KeyRef::from_utf8(key)?.to_key();
+    Some(RequestBody::Set { key, encoding, condition: Condition::Always, request_id })
 }
 
 /// The numbers of [`RequestBody::Set`], [`Condition::Always`] and [`RequestId::Counted`] among their kinds.
