@@ -233,7 +233,7 @@ fn number(rest: &mut &[u8]) -> Option<u64> {
     None
 }
 
-/// Like [`number`], and faster for a random one, which nearly always has nine bytes.
+/// Like [`number()`], and faster for a random one, which nearly always has nine bytes.
 #[inline(always)]
 #[allow(clippy::inline_always, reason = "the position in the input stays in a register")]
 fn random_number(rest: &mut &[u8]) -> Option<u64> {
