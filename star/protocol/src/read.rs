@@ -252,8 +252,11 @@ impl Replica {
             Some((_, Availability::Pending)) => return self.reads.disk.assemblies.push(assembly),
             Some(_) => return assembly.fail(cx, &self.index_damage_error(cx)),
         }
-        if let Some(read) = assembly.finish(cx, self.serves(cx.me())) {
-            self.read(cx, read);
+        let Some(read) = assembly.finish(cx, self.view.is_serving()) else { return };
+        match self.dirty.get(&read.key) {
+            // A new read might ignore this write, and would then miss the same chunk.
+            Some(dirty) if self.view.is_serving() => self.wait_for_commit(cx, dirty.last, read),
+            _ => self.read(cx, read),
         }
     }
 

@@ -130,3 +130,31 @@ impl Assembly {
         cx.answer(self.read.asker, refusal, &[]);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use star_core::{
+        ids::Version,
+        object::NewTrailer,
+        store::{Commit, Encoding, StoredEncoding, prelude::*},
+    };
+
+    use super::*;
+    use crate::test_cluster::Cluster;
+
+    #[test]
+    fn a_read_that_misses_a_chunk_waits_for_the_write_that_replaces_its_object() {
+        let mut cluster = Cluster::new(3, |_| {});
+        let key = Key::new("0-0");
+        let info = ObjectInfo::plain(Version(0), 100, Encoding::Raw);
+        let head = NewTrailer::new(info, vec![Run::new(7.into(), 100, 100)]).append_to(&[]);
+        let store = cluster.nodes[0].store_mut();
+        let place = store.place_value(&key, StoredEncoding::Extended, &head).unwrap();
+        store.publish(Commit::new(&key, place, Version(1)));
+        cluster.write(0, 1);
+        cluster.turn(0, vec![Cluster::read_input(0)]);
+        assert_eq!((cluster.written, cluster.values_read), (0, 0));
+        cluster.deliver_all();
+        assert_eq!((cluster.written, cluster.values_read), (1, 1));
+    }
+}
