@@ -4,7 +4,7 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
-packages=(ruff==0.17.8 mypy==2.5.0 pytest==9.2.0)
+packages=(ruff==0.17.9 mypy==2.5.0 pytest==9.2.0)
 directory="${CARGO_TARGET_DIR:-target}/python-checks"
 python="$directory/bin/python3"
 

@@ -15,7 +15,6 @@ package_of() {
         cc) echo build-essential ;;
         # The package redis-server would also start a Redis with the machine. This one has the same program, without a service.
         redis-server) echo redis-tools ;;
-        npx) echo npm ;;
         ip) echo iproute2 ;;
         mkfs.btrfs) echo btrfs-progs ;;
         mkfs.ext4) echo e2fsprogs ;;

@@ -93,7 +93,7 @@ pub fn log_panics() {
     std::panic::set_hook(Box::new(|panic| {
         let thread = std::thread::current();
         let name = thread.name().unwrap_or("<unnamed>");
-        let place = panic.location().map(ToString::to_string).unwrap_or_default();
+        let place = panic.location().map_or_default(ToString::to_string);
         let why = panic.payload_as_str().unwrap_or("no message");
         let trace = Backtrace::capture();
         let trace = match trace.status() {

@@ -284,7 +284,7 @@ impl ServerStatus {
 
     /// Whether it serves all that it is there for.
     pub fn readiness(&self) -> Readiness {
-        let stars = self.cluster.as_ref().map(|cluster| cluster.stars.as_slice()).unwrap_or_default();
+        let stars = self.cluster.as_ref().map_or_default(|cluster| cluster.stars.as_slice());
         let without = stars.iter().filter(|view| view.members.is_empty()).count();
         if without > 0 || stars.is_empty() {
             return Readiness::Starting { without, stars: stars.len() };

@@ -97,7 +97,7 @@ pub(crate) async fn health(
     if first.record().is_some_and(star_core::ServerRecord::is_witness) {
         return Ok("is a witness".to_owned());
     }
-    let servers = first.cluster.as_ref().map(|cluster| cluster.servers.as_slice()).unwrap_or_default();
+    let servers = first.cluster.as_ref().map_or_default(|cluster| cluster.servers.as_slice());
     let others: Vec<_> = servers.iter().filter(|one| one.machine == name && one.standing.is_active()).collect();
     for other in &others {
         let lacks = |why| format!("{}: {why}", other.name);

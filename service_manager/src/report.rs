@@ -139,7 +139,7 @@ pub(crate) fn outcomes(outcomes: &[Outcome], as_json: bool) -> io::Result<()> {
 fn sentence(outcome: &Outcome) -> String {
     let Outcome { service, result, control, processes, took_s } = outcome;
     let took = seconds(Duration::from_secs_f64(*took_s));
-    let plane = control.map(|control| format!(" on the {control} control plane")).unwrap_or_default();
+    let plane = control.map_or_default(|control| format!(" on the {control} control plane"));
     let mut text = match result {
         Change::Started => format!("{service}: ready{plane} after {took}"),
         Change::AlreadyRunning => format!("{service}: already running{plane}"),
@@ -159,7 +159,7 @@ pub(crate) fn statuses(services: &[ServiceStatus], as_json: bool) -> io::Result<
         return json_line(&json!({ "services": services }));
     }
     let mut table = Table::new();
-    table.load_preset(presets::UTF8_HORIZONTAL_ONLY);
+    table.load_style(presets::UTF8_HORIZONTAL_ONLY);
     table.set_header(["service", "name", "pid", "port", "uptime", "health"]);
     for status in services {
         let service = match status.control {

@@ -179,7 +179,7 @@ async fn status_of(client: &TcpClient) -> Option<ServerStatus> {
 
 /// Whether a server holds its lease and knows as many serving members of each star as are wanted.
 fn is_ready(status: &ServerStatus, wanted: usize) -> bool {
-    let stars = status.cluster.as_ref().map(|cluster| cluster.stars.as_slice()).unwrap_or_default();
+    let stars = status.cluster.as_ref().map_or_default(|cluster| cluster.stars.as_slice());
     status.lease_ms > 0 && !stars.is_empty() && stars.iter().all(|view| view.serving().count() >= wanted)
 }
 

@@ -145,7 +145,7 @@ fn writes_per_second(link_watch: LinkWatch, above: f64) -> (f64, Vec<(ServerId, 
         let client = TcpClient::new(addr, ClientOptions::default());
         let value = bytes::Bytes::from(vec![b'v'; VALUE_BYTES]);
         let writer = async |number: u32| {
-            for round in 0_u64.. {
+            for round in 0..u64::MAX {
                 let key = Key::new(format!("k{number}-{}", round % 10));
                 let (encoding, condition) = (Encoding::Raw, Condition::Always);
                 let body = RequestBody::Set { key, encoding, condition, request_id: RequestId::Unnamed };

@@ -54,7 +54,7 @@ impl Layers {
                         let path = format!("{section}.{key}");
                         self.check_elements(&section, &key, &value)?;
                         // A number in quotes is a number where a text has no place.
-                        let also = value.as_str().map(values).unwrap_or_default();
+                        let also = value.as_str().map_or_default(values);
                         let meanings: Vec<Value> = std::iter::once(value).chain(also).collect();
                         self.add(&section, &key, &meanings, origin(&path))?;
                     }

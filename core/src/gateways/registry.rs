@@ -33,7 +33,7 @@ struct State {
 impl Registry {
     /// Reads the file. An unreadable one counts as empty, because running gateways report again within seconds.
     pub fn load(file: Option<PathBuf>) -> Self {
-        let saved = file.as_deref().map(read_or_set_aside).unwrap_or_default();
+        let saved = file.as_deref().map_or_default(read_or_set_aside);
         let table = Table::load(saved.clone(), Clock.now());
         Self { file, state: Mutex::new(State { table, saved, is_saving: false }) }
     }

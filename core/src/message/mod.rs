@@ -41,35 +41,7 @@ pub trait Wire: Clone + std::fmt::Debug + Sized {
 
 /// Appends `value` in postcard to `out`.
 pub fn to_postcard<T: serde::Serialize>(value: &T, out: &mut Vec<u8>) {
-    postcard::serialize_with_flavor(value, Append(out)).expect("our own messages can be written to memory");
-}
-
-/// Writes behind what a buffer holds already.
-struct Append<'a>(&'a mut Vec<u8>);
-
-impl postcard::ser_flavors::Flavor for Append<'_> {
-    type Output = ();
-
-    #[inline]
-    fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
-        self.0.push(byte);
-        Ok(())
-    }
-
-    #[inline]
-    fn try_extend(&mut self, bytes: &[u8]) -> postcard::Result<()> {
-        // Most are numbers of one to three bytes, for which a copy costs more than they do.
-        if let [one] = bytes {
-            self.0.push(*one);
-        } else {
-            self.0.extend_from_slice(bytes);
-        }
-        Ok(())
-    }
-
-    fn finalize(self) -> postcard::Result<()> {
-        Ok(())
-    }
+    postcard::to_extend(value, out).expect("our own messages can be written to memory");
 }
 
 /// Reads a value from postcard, refusing bytes left over.
@@ -77,9 +49,9 @@ pub fn from_postcard<'a, T: serde::Deserialize<'a>>(bytes: &'a [u8]) -> Result<T
     match postcard::take_from_bytes(bytes) {
         Ok((value, [])) => Ok(value),
         Ok((_, rest)) => Err(format!("{} bytes are left over after the message", rest.len())),
-        Err(postcard::Error::SerdeDeCustom) => {
+        Err(postcard::DeserializerError::Custom(_)) => {
             Err("cannot decode the message: it has an invalid value, or a list with too many elements".to_owned())
         }
-        Err(error) => Err(format!("cannot decode the message: {error}")),
+        Err(_) => Err("cannot decode the message: it is truncated or malformed".to_owned()),
     }
 }

@@ -139,7 +139,7 @@ impl Certificates {
             [Purpose::Client, Purpose::Peer, Purpose::Control].map(|one| one.alpn().to_vec()).into();
         Ok(Self {
             trusted: authorities.iter().map(|authority| fingerprint(authority)).collect(),
-            issuer: authorities.iter().find(has_signed).map(|authority| fingerprint(authority)).unwrap_or_default(),
+            issuer: authorities.iter().find(has_signed).map_or_default(|authority| fingerprint(authority)),
             expires_s,
             folder: contents.secret.fingerprint(),
             server_config: Arc::new(config),

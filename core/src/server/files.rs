@@ -59,7 +59,7 @@ impl Refusals {
     pub(super) fn note(&mut self, now: Time, from: Option<SocketAddr>, why: &str) {
         self.since += 1;
         if self.said.is_none_or(|said| now.since(said) >= Self::SAY_EVERY) {
-            let (count, from) = (self.since, from.map(|from| from.to_string()).unwrap_or_default());
+            let (count, from) = (self.since, from.map_or_default(|from| from.to_string()));
             warn!(count, from, "refusing connections: {why}");
             (self.said, self.since) = (Some(now), 0);
         }

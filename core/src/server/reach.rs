@@ -69,7 +69,7 @@ impl Reach {
 
     /// What has the link to a server made at once.
     pub(super) fn redial(&self, id: ServerId) -> Rc<Notify> {
-        self.peers.get(&id).map(|seen| Rc::clone(&seen.redial)).unwrap_or_default()
+        self.peers.get(&id).map_or_default(|seen| Rc::clone(&seen.redial))
     }
 
     /// The servers that cannot be reached, and since when.

@@ -147,7 +147,7 @@ impl View {
 
     /// The log from which the star resumed without loss, if that is known. A copy that covers it is a prefix of the present history.
     pub fn resumed_log(&self) -> Option<LogEnd> {
-        Some(LogEnd::new(self.resumed_order?, self.resumed?.seq, Seq(0))).filter(|_| !self.may_lack_writes)
+        (!self.may_lack_writes).then_some(LogEnd::new(self.resumed_order?, self.resumed?.seq, Seq(0)))
     }
 
     /// The log that a last holder served, and whether that is exact. The server that a star resumes from serves reads at once, so its

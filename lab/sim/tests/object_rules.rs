@@ -164,7 +164,7 @@ pub(crate) fn get() -> Request {
 }
 
 pub(crate) fn put(ttl_ms: Option<u64>, runs: Vec<Run>, condition: Condition) -> Request {
-    let options = ttl_ms.map(|ttl| WriteOptions::default().ttl(Duration::from_millis(ttl))).unwrap_or_default();
+    let options = ttl_ms.map_or_default(|ttl| WriteOptions::default().ttl(Duration::from_millis(ttl)));
     let value = if runs.is_empty() { VALUE } else { Bytes::new() };
     ObjectRequest::Put { key: Key::new("k"), options, runs, condition, request_id: RequestId::Unnamed }
         .with_value(value)

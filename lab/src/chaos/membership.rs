@@ -134,7 +134,7 @@ impl Cluster {
         }
         self.servers.iter().find_map(|server| {
             let plane = line_of(status, &server.name).and_then(|line| line.own.as_ref()?.plane.as_ref());
-            let mut voters = plane.map(|plane| plane.voters.clone()).unwrap_or_default();
+            let mut voters = plane.map_or_default(|plane| plane.voters.clone());
             voters.sort_unstable();
             (voters != working)
                 .then(|| format!("server {} reports the voters {voters:?}, not {working:?}", server.name))

@@ -298,7 +298,7 @@ async fn break_for(args: &ChaosArgs, chaos: &mut Chaos<'_>, mut s3: Option<&mut 
         let kind = bag.swap_remove(chaos.random.below(bag.len() as u64) as usize);
         had += 1;
         if output::stderr_is_terminal() {
-            let of = args.failures.map(|count| format!(" {had} of {count}")).unwrap_or_default();
+            let of = args.failures.map_or_default(|count| format!(" {had} of {count}"));
             output::note(format!("{:>7.1} s  {kind:?}{of}", chaos.shared.now().0 as f64 / 1e9));
         }
         match &mut s3 {

@@ -57,7 +57,7 @@ async fn verify(state: &State, login: &Login) -> Result<bool, Error> {
 }
 
 pub(super) fn refusal(request: &Request) -> Error {
-    let client = request.stranger.as_ref().map(ToString::to_string).unwrap_or_default();
+    let client = request.stranger.as_ref().map_or_default(ToString::to_string);
     let text = format!(
         "without a key, this port admits only its own Unix user and root, over loopback, and this client {client}. \
          Use an SSH tunnel as that user, or see `star keys`. For Prometheus, set [admin] listen = \"0.0.0.0\""

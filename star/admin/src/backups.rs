@@ -128,7 +128,7 @@ pub async fn record(
 
 /// Returns the recorded runs of the repository at `location`.
 pub async fn recorded_runs(client: &StarClient, location: &str) -> Result<Vec<RecordedRun>, ClientError> {
-    let record = client.get(&record_key()).await?.map(|found| Record::decode(&found.value)).unwrap_or_default();
+    let record = client.get(&record_key()).await?.map_or_default(|found| Record::decode(&found.value));
     let entries = record.entries.into_iter().filter(|entry| entry.is_in(location));
     Ok(entries.map(|Entry { prefix, run, problem, .. }| RecordedRun { prefix, run, problem }).collect())
 }
@@ -230,7 +230,7 @@ impl Backups {
 
     /// Returns a line about the whole site, and one for each other backup.
     pub fn lines(&self) -> Vec<String> {
-        let first = self.summary() + &self.last.as_ref().map(BackupLine::place).unwrap_or_default();
+        let first = self.summary() + &self.last.as_ref().map_or_default(BackupLine::place);
         let others = self.others.iter().map(|line| {
             let label = match (line.entry.problem, line.entry.prefix.is_empty()) {
                 (Some(Problem::Damaged), _) => "DAMAGED backup",

@@ -59,7 +59,7 @@ pub(crate) fn in_group_order(star: Command) -> Command {
 }
 
 fn describe(command: &Command) -> String {
-    let about = command.get_about().map(ToString::to_string).unwrap_or_default();
+    let about = command.get_about().map_or_default(ToString::to_string);
     command.get_visible_aliases().fold(about, |text, alias| format!("{text} [alias: {alias}]"))
 }
 

@@ -7,7 +7,7 @@ use std::{
 };
 
 use clap::builder::styling::{AnsiColor, Style};
-use comfy_table::{CellAlignment, Table, TableComponent, presets};
+use comfy_table::{CellAlignment, LineStyle, Table, presets};
 use serde::Serialize;
 pub use star_admin::format::{bytes, count, uptime};
 pub(crate) use star_admin::format::{objects, printable, time};
@@ -133,7 +133,7 @@ pub fn stderr_is_terminal() -> bool {
 /// A table with these columns; those of the given numbers hold numbers.
 pub fn table(header: &[&str], numbers: &[usize]) -> Table {
     let mut table = Table::new();
-    table.load_preset(presets::NOTHING).set_style(TableComponent::HeaderLines, '─').set_header(header);
+    table.load_style(presets::NOTHING.header_separator(LineStyle::none().fill('─'))).set_header(header);
     for number in numbers {
         if let Some(column) = table.column_mut(*number) {
             column.set_cell_alignment(CellAlignment::Right);

@@ -37,7 +37,7 @@ fn listed(place: &Place, name: &str) -> Value {
 /// Returns the servers in the view of each star.
 fn views(status: &Value) -> Vec<Vec<Value>> {
     let names = |star: &Value| ["members", "learners"].map(|role| star[role].as_array().unwrap().clone()).concat();
-    status["stars"].as_array().map(|stars| stars.iter().map(names).collect()).unwrap_or_default()
+    status["stars"].as_array().map_or_default(|stars| stars.iter().map(names).collect())
 }
 
 /// Waits until all is well with this many voters, and fails if `starless` is ever in a view.

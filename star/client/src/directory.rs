@@ -66,7 +66,7 @@ impl Directory {
         options: &Options,
         before: &[Arc<Server>],
     ) -> Self {
-        let known = cluster.map(|cluster| cluster.servers.as_slice()).unwrap_or_default();
+        let known = cluster.map_or_default(|cluster| cluster.servers.as_slice());
         let machine_of = |name: &str| {
             let record = known.iter().find(|one| one.name == name);
             record.map_or(name, ServerRecord::machine_name).to_owned()
@@ -106,7 +106,7 @@ impl Directory {
             let strange = given.iter().filter(|one| is_known(one).is_none());
             spare.extend(strange.map(|one| server(&one.addr, &one.addr, None)));
         }
-        let views = cluster.map(|cluster| cluster.stars.as_slice()).unwrap_or_default();
+        let views = cluster.map_or_default(|cluster| cluster.stars.as_slice());
         let place = |id| {
             let name = &cluster?.server(id)?.name;
             all.iter().position(|one: &Arc<Server>| one.name == *name)
@@ -207,7 +207,7 @@ impl Directory {
     }
 
     fn serving_any(&self, star: Option<StarId>) -> &[usize] {
-        star.map(|star| self.serving(star)).unwrap_or_default()
+        star.map_or_default(|star| self.serving(star))
     }
 
     /// Returns the leader of a shard, if the client knows and may use it.
@@ -221,7 +221,7 @@ impl Directory {
     }
 
     fn serving(&self, star: StarId) -> &[usize] {
-        self.serving.get(usize::from(star.0)).map(Vec::as_slice).unwrap_or_default()
+        self.serving.get(usize::from(star.0)).map_or_default(Vec::as_slice)
     }
 }
 

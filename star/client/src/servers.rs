@@ -124,7 +124,7 @@ impl Servers {
                 Ok(Some(Err(_)) | None) | Err(_) => {}
             }
         };
-        let servers = status.cluster.as_ref().map(|cluster| cluster.servers.as_slice()).unwrap_or_default();
+        let servers = status.cluster.as_ref().map_or_default(|cluster| cluster.servers.as_slice());
         let is_strange = |one: &Given| !servers.iter().any(|server| server.addr == one.addr);
         // Where one address is another than the servers use among each other, as behind a port mapping, so are the rest.
         if !servers.is_empty() && given.iter().any(|one| one.name.is_some() && is_strange(one)) {

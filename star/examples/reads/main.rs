@@ -126,12 +126,15 @@ fn lmdb(
     directory: &Path,
     keys: &[Key],
     value: &[u8],
-) -> Result<(heed::Env, heed::Database<Bytes, Bytes>), heed::Error> {
+) -> Result<(heed::Env, heed::Database<'static, Bytes, Bytes>), heed::Error> {
     let map_bytes = (keys.len() * (value.len() + 4096)).next_multiple_of(4096) + (1 << 26);
     // SAFETY: the directory is new, and nobody else knows of it.
     let env = unsafe { heed::EnvOpenOptions::new().map_size(map_bytes).open(directory)? };
+    let created = env.create_databases_and_commit(env.write_txn()?, |opener, write| {
+        opener.create_database::<Bytes, Bytes>(write, None).map(heed::CommitOrAbort::<_, ()>::Commit)
+    });
+    let database = created?.unwrap_commit();
     let mut write = env.write_txn()?;
-    let database = env.create_database(&mut write, None)?;
     for key in keys {
         database.put(&mut write, key.as_str().as_bytes(), value)?;
     }

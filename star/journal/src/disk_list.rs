@@ -244,9 +244,7 @@ impl DiskList {
         let mut texts = Vec::new();
         for DiskEntry { root, directory, role } in &self.entries {
             let role = DiskRole::NAMES.iter().find(|(known, _)| known == role).map_or("", |(_, name)| name);
-            for text in
-                [OsStr::new(role), root.as_os_str(), directory.as_deref().map(Path::as_os_str).unwrap_or_default()]
-            {
+            for text in [OsStr::new(role), root.as_os_str(), directory.as_deref().map_or_default(Path::as_os_str)] {
                 texts.extend(text.as_bytes());
                 texts.push(0);
             }

@@ -132,7 +132,7 @@ impl Journal {
         for star in (0..stars).map(StarId) {
             let snapshot = self.snapshots.binary_search_by_key(&star, |snapshot| snapshot.star).ok();
             let snapshot = snapshot.map(|index| &self.snapshots[index]);
-            let referenced = referenced.get_mut(usize::from(star.0)).map(std::mem::take).unwrap_or_default();
+            let referenced = referenced.get_mut(usize::from(star.0)).map_or_default(std::mem::take);
             match snapshot.and_then(|snapshot| Some((snapshot, snapshot.needed_from?))) {
                 Some((snapshot, needed_from)) => {
                     retention.found_snapshot(star, needed_from, snapshot.stat(), referenced);

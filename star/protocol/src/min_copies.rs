@@ -41,7 +41,7 @@ pub(crate) fn refusal(cluster: Option<&ClusterState>, view: &View, may_be_applie
     } else {
         (ErrorCode::NotServing, "this attempt of the write was not applied")
     };
-    let holders = cluster.map(|cluster| cluster.names(view.holders())).unwrap_or_default();
+    let holders = cluster.map_or_default(|cluster| cluster.names(view.holders()));
     let text = format!(
         "{outcome}: shard {} is only on {holders}, and a write needs {} copies. Reads continue. Start the missing servers, or wait \
          until they have caught up: `star status` names them. `star server settings --min-copies 1` accepts writes on one disk",

@@ -206,7 +206,7 @@ impl Replica {
             return cx.answer(read.asker, &ResponseBody::NotFound, &[]);
         };
         let info = header.info();
-        let runs = header.trailer.map(Trailer::runs).unwrap_or_default();
+        let runs = header.trailer.map_or_default(Trailer::runs);
         let (part, if_version) = match read.kind {
             ReadKind::Get => (ReadPart::Bytes((..).into()), None),
             ReadKind::Object { part, if_version } => (part, if_version),

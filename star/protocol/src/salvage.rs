@@ -224,7 +224,7 @@ impl<'a> Merged<'a> {
                     let absent = store.value_fault(key).and_then(|_| store.summary(key));
                     let value = absent.map_or(Ok(value), |summary| Err(summary.digest));
                     let header = store.header_of(key);
-                    let (encoding, modified) = header.map(|one| (one.encoding, one.modified)).unwrap_or_default();
+                    let (encoding, modified) = header.map_or_default(|one| (one.encoding, one.modified));
                     merged.objects.insert(key.clone(), Found { version, encoding, modified, value });
                 }
             }

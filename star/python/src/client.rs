@@ -169,7 +169,7 @@ impl Client {
     /// Returns the addresses of the servers that the client knows by now.
     fn _addresses(&self, py: Python<'_>) -> Vec<String> {
         let Ok(client) = self.open(py) else { return Vec::new() };
-        py.detach(|| client.client().map(StarClient::addresses).unwrap_or_default())
+        py.detach(|| client.client().map_or_default(StarClient::addresses))
     }
 
     /// Returns whether `close` was called.

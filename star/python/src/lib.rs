@@ -2,6 +2,8 @@
 //!
 //! `starstore/_native.pyi` declares its Python types.
 
+#![allow(clippy::used_underscore_items, reason = "the macros of PyO3 generate such items")]
+
 use pyo3::prelude::*;
 
 mod cache;

@@ -188,7 +188,7 @@ impl RaftHost {
 
     /// Returns the voters, according to this member's log. During a membership change, these are the old and the new ones.
     pub fn voters(&self) -> Vec<Member> {
-        self.0.current.service().map(|service| service.voters()).unwrap_or_default()
+        self.0.current.service().map_or_default(|service| service.voters())
     }
 
     /// Whether this member votes, according to its log. During a membership change, it must be among the old and the new voters.

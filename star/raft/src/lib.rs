@@ -25,6 +25,8 @@
 //! # Ok::<(), star_raft::StartError>(())
 //! ```
 
+#![allow(clippy::result_large_err, reason = "openraft defines these errors")]
+
 mod contacts;
 pub mod decoders;
 pub mod door;

@@ -81,9 +81,7 @@ pub async fn deny_rules(client: &StarClient, previous: &[DenyRule]) -> Result<Ve
     let store = Store::new(client.clone());
     let of_bucket = async |name: &str| {
         let Some(bucket) = store.bucket_or_restrictions(name).await? else { return Ok(Vec::new()) };
-        Ok::<_, S3Error>(
-            bucket.policy()?.map(|policy| policy.deny_rules(name, bucket.is_versioned())).unwrap_or_default(),
-        )
+        Ok::<_, S3Error>(bucket.policy()?.map_or_default(|policy| policy.deny_rules(name, bucket.is_versioned())))
     };
     let mut rules = Vec::new();
     for name in store.bucket_names().await? {

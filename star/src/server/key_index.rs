@@ -50,7 +50,7 @@ impl IndexSwitch {
         node.config().is_durable.then(|| Self {
             flags,
             compaction_request: node.store().key_index_compaction_request(),
-            pause_points: journal.map(PausePoints::of).unwrap_or_default(),
+            pause_points: journal.map_or_default(PausePoints::of),
         })
     }
 

@@ -86,7 +86,7 @@ impl Member {
     }
 
     pub(super) fn membership(&self) -> Rc<Membership> {
-        self.log.last().map(|entry| Rc::clone(&entry.membership)).unwrap_or_default()
+        self.log.last().map_or_default(|entry| Rc::clone(&entry.membership))
     }
 
     pub(super) fn leader(&self) -> Option<&Leader> {

@@ -138,7 +138,7 @@ impl<S: Subject> World<S> {
     pub(super) fn report_to_agent(&mut self, id: ServerId) {
         let word = self.word(id);
         let server = self.server(id);
-        if server.steward.report != (word, server.node.as_ref().map(S::stalled_joins).unwrap_or_default()) {
+        if server.steward.report != (word, server.node.as_ref().map_or_default(S::stalled_joins)) {
             self.occasion_in(id, 0, Occasion::Word);
         }
     }
@@ -195,7 +195,7 @@ impl<S: Subject> World<S> {
         }
         let server = self.server(id);
         let began = server.steward.began;
-        let stalled_joins = server.node.as_ref().map(S::stalled_joins).unwrap_or_default();
+        let stalled_joins = server.node.as_ref().map_or_default(S::stalled_joins);
         server.steward.agent.set_stalled_joins(&stalled_joins);
         if let Some(star) = server.node.as_ref().and_then(S::as_star) {
             server.steward.agent.set_slow_peers(&star.slow_peers());

@@ -468,7 +468,7 @@ impl<S: Subject> World<S> {
     /// Whether a server that starts finds a later state in its journal than the control plane shows.
     fn knows_better(&self, id: ServerId) -> bool {
         let (revision, state) = self.plane.document();
-        let shown = Some(&*state).filter(|_| revision != Revision::ABSENT);
+        let shown = (revision != Revision::ABSENT).then_some(&*state);
         self.servers[usize::from(id.0)].document.as_ref().is_some_and(|known| check_rollback(shown, known).is_err())
     }
 

@@ -116,7 +116,7 @@ impl Workload {
 
     fn is_large_due(&self) -> bool {
         let now = Clock.now();
-        self.large_at.fetch_update(Relaxed, Relaxed, |at| (at <= now.0).then(|| (now + self.large_every).0)).is_ok()
+        self.large_at.try_update(Relaxed, Relaxed, |at| (at <= now.0).then(|| (now + self.large_every).0)).is_ok()
     }
 
     fn retry(&self, attempt: impl Fn() -> Result<(), CliError>) -> Result<(), CliError> {

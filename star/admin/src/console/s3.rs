@@ -62,7 +62,7 @@ pub(super) async fn successful<B: Body>(response: hyper::Response<B>) -> Result<
     if status.is_success() {
         return Ok(response);
     }
-    let document = response.into_body().collect().await.map(|body| body.to_bytes()).unwrap_or_default();
+    let document = response.into_body().collect().await.map_or_default(|body| body.to_bytes());
     let document = String::from_utf8_lossy(&document);
     let message = document.split_once("<Message>").and_then(|(_, rest)| rest.split_once("</Message>"));
     let message = message.map_or("the gateway refused the request", |(message, _)| message);

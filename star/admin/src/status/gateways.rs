@@ -81,8 +81,7 @@ impl Gateways {
     /// Returns a line for each gateway.
     pub fn lines(&self) -> Vec<String> {
         let line = |GatewayLine { name, address, state, pid, certificate_expires_s, .. }: &GatewayLine| {
-            let expiry =
-                certificate_expires_s.map(|at| format!(", certificate until {}", date(at))).unwrap_or_default();
+            let expiry = certificate_expires_s.map_or_default(|at| format!(", certificate until {}", date(at)));
             format::printable(&format!("gateway {name}: {state}, {address}, pid {pid}{expiry}"))
         };
         self.0.iter().map(line).collect()

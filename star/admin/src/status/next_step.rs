@@ -177,7 +177,7 @@ impl Advisor<'_> {
 
     /// Returns the advice on the original of a copied data disk, which comes before a restore.
     fn for_copied_disks(&self, name: &str) -> String {
-        let copies = self.findings(name).map(|findings| findings.unused_copies.join(" and ")).unwrap_or_default();
+        let copies = self.findings(name).map_or_default(|findings| findings.unused_copies.join(" and "));
         let has_data_disks = self.storage.disks_of_threads.get(name).is_some_and(|disks| disks.len() > 1);
         if !copies.is_empty() {
             format!(

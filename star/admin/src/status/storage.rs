@@ -105,7 +105,7 @@ impl Storage {
         }
         storage.gateways = Gateways::of(cluster, texts);
         storage.waits = waits.into_values().collect();
-        storage.moves = newest(&cluster.servers).map(|state| Moves::of(state, cluster, texts)).unwrap_or_default();
+        storage.moves = newest(&cluster.servers).map_or_default(|state| Moves::of(state, cluster, texts));
         storage.problems.extend(overload::find(texts));
         storage.problems.extend(missing_reports(cluster, texts));
         storage.problems.extend(storage.moves.missing_replicas());

@@ -159,7 +159,7 @@ impl Repository {
         }
         let (segments, used, mut record) = Known::with_temporary_file(session.id, &header, &inventory, |known| {
             known.load(self, &listing, parent.as_ref(), &packs, session)?;
-            let manifest = ManifestWriter::new(parent.map(|parent| parent.segments).unwrap_or_default());
+            let manifest = ManifestWriter::new(parent.map_or_default(|parent| parent.segments));
             Copier::new(cluster, session, known, &packs, manifest).copy_all(header.clone())
         })?;
         let Totals { has_matches, lacks_records, .. } = session.totals;

@@ -205,7 +205,7 @@ pub(super) struct ChunkPlace {
 }
 
 pub(super) fn encode(record: &impl Serialize) -> Vec<u8> {
-    postcard::to_stdvec(record).expect("all records have known lengths")
+    postcard::to_vec(record).expect("all records have known lengths")
 }
 
 pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {

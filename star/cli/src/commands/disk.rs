@@ -130,7 +130,7 @@ pub(crate) fn run(global: &GlobalArgs, args: &DiskArgs) -> CliResult {
 /// Returns the paths at which a tool looks for data disks that have moved.
 pub(crate) fn configured_disks(global: &GlobalArgs) -> Vec<PathBuf> {
     // These tools need no configuration, and report a disk that they do not find.
-    settings::load(global).map(|config| config.journal.data_directories).unwrap_or_default()
+    settings::load(global).map_or_default(|config| config.journal.data_directories)
 }
 
 struct Command<'a> {

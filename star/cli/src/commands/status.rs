@@ -254,7 +254,7 @@ pub(super) fn print(cluster: &ClusterStatus, health: &Assessment) -> io::Result<
     }
     cluster.arriving.iter().try_for_each(|one| output::line(one.to_string()))?;
     if let Some(plane) = &cluster.plane {
-        let led = plane.leader.as_ref().map(|leader| format!(", led by {leader}")).unwrap_or_default();
+        let led = plane.leader.as_ref().map_or_default(|leader| format!(", led by {leader}"));
         output::line(format!("control plane: {}{led}{}", plane.backend, voters(cluster, health)))?;
     }
     if let Some(readers) = readers(cluster) {

@@ -187,7 +187,7 @@ impl Processes {
 
     /// The last lines of a server's log.
     pub fn log_tail(&self, name: &str) -> String {
-        self.children.iter().find(|child| child.info.name == name).map(Child::log_tail).unwrap_or_default()
+        self.children.iter().find(|child| child.info.name == name).map_or_default(Child::log_tail)
     }
 
     /// Where the logs are, as long as the servers run.

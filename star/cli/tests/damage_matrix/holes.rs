@@ -80,7 +80,7 @@ pub(crate) fn inflict(template: &Template, cell: Cell, seed: u64, hole_bytes: us
             };
             (!inside().any(|write| is_current(&write)), misfits)
         });
-        let here = best.map(|(target, start)| affected(target, *start)).unwrap_or_default();
+        let here = best.map_or_default(|(target, start)| affected(target, *start));
         lost_everywhere = Some(lost_everywhere.map(|before| &before & &here).unwrap_or(here));
         let Some((target, start)) = best else { continue };
         if let Ok(file) = fs::File::options().write(true).open(&target.path) {

@@ -233,7 +233,7 @@ impl Agent {
         if let Some(earlier) = self.running_before_comparison(&before.state) {
             running.retain(|id| earlier.contains(id));
         }
-        let logs = self.journal.as_ref().map(|journal| journal.logs.clone()).unwrap_or_default();
+        let logs = self.journal.as_ref().map_or_default(|journal| journal.logs.clone());
         self.check_not_diverged(&before, &logs)?;
         let logs = self.planted.corrupt_logs(logs);
         let base = with_survivor(&before.state, &self.me, self.recorded_state());
@@ -340,8 +340,7 @@ impl Agent {
     /// Refuses to join stars that have resumed without writes which this server has committed: it would drop them.
     fn check_not_diverged(&mut self, before: &BaseState, logs: &BTreeMap<StarId, Replayed>) -> Result<(), AgentError> {
         let state = &before.state;
-        let stars =
-            state.server_named(&self.me.name).map(|record| diverged_stars(state, record, logs)).unwrap_or_default();
+        let stars = state.server_named(&self.me.name).map_or_default(|record| diverged_stars(state, record, logs));
         if stars.is_empty() {
             return Ok(());
         }
@@ -404,7 +403,7 @@ impl Agent {
         state: Arc<ClusterState>,
     ) -> Result<(), AgentError> {
         self.me.id = id;
-        self.me.missed = state.server(id).map(|record| record.missed.clone()).unwrap_or_default();
+        self.me.missed = state.server(id).map_or_default(|record| record.missed.clone());
         self.was_installed(revision, state)?;
         self.knowledge.fine(Part::Registration);
         self.stage = Stage::Works;

@@ -38,8 +38,7 @@ impl Measurements {
 
     /// Returns the planner's input.
     pub(super) fn update(&mut self, now: Time, state: &ClusterState, alive: &BTreeSet<ServerId>) -> Spaces {
-        let mut spaces =
-            self.published.as_ref().map(|published| Spaces::new(state, alive, published)).unwrap_or_default();
+        let mut spaces = self.published.as_ref().map_or_default(|published| Spaces::new(state, alive, published));
         spaces.bug = self.bug;
         let running = alive.iter().filter_map(|id| state.server(*id)).filter(|_| self.published.is_some());
         let missing = running.filter(|server| !spaces.is_known(server.id));

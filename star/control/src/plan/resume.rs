@@ -72,8 +72,7 @@ pub(super) fn resume(
     alive: &BTreeSet<ServerId>,
     joined: Option<ServerId>,
 ) {
-    for star in 0..before.stars.len().min(next.stars.len()) {
-        let view = &before.stars[star];
+    for view in before.stars.iter().take(next.stars.len()) {
         if view.holders().any(|id| Some(id) != joined && alive.contains(&id)) {
             continue;
         }

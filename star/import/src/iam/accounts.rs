@@ -285,7 +285,7 @@ fn set_rights(
         remarks.warnings.insert("its admin: and kms: actions are left out, because Star lacks those APIs".to_owned());
     }
     for (index, statements) in policies.iter().enumerate() {
-        let others = policies.get(1 - index).map(Vec::as_slice).unwrap_or_default();
+        let others = policies.get(1 - index).map_or_default(Vec::as_slice);
         let text = policy::translate(statements, others, variables, remarks);
         key.policies.push(text.map_err(|why| format!("Star refuses its policies: {why}"))?);
     }

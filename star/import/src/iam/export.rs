@@ -133,7 +133,8 @@ impl Export {
             |error: ZipError| ExportError(format!("the archive is damaged, incomplete or encrypted: {error}"));
         let mut archive = ZipArchive::new(Cursor::new(bytes)).map_err(damaged)?;
         let is_folder = |folder: &&str| folder.is_empty() || folder.ends_with(['/', '\\']);
-        let folders = archive.file_names().filter_map(|name| name.strip_suffix(USERS)).filter(is_folder);
+        let names = archive.file_names().collect::<Result<Vec<_>, _>>().map_err(damaged)?;
+        let folders = names.iter().filter_map(|name| name.strip_suffix(USERS)).filter(is_folder);
         let folder = only_one(folders.map(str::to_owned))?;
         Self::from_files(|name| match archive.by_name(&format!("{folder}{name}")) {
             Ok(file) => read_bounded(file, name).map(Some),

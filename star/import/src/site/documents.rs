@@ -39,7 +39,7 @@ fn text_of(value: &Value) -> String {
 
 /// Returns the items of an array, and none for any other value.
 pub(super) fn items(value: &Value) -> &[Value] {
-    value.as_array().map(Vec::as_slice).unwrap_or_default()
+    value.as_array().map_or_default(Vec::as_slice)
 }
 
 fn tag_elements(tags: &Value) -> Vec<Element> {

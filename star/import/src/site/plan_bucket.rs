@@ -136,7 +136,7 @@ impl Context<'_> {
 
     /// Returns why the gateway would refuse the principals of a policy. A revoked key may stay in it.
     fn refusal(&self, policy: &CheckedPolicy, before: &Settings, keys: &[KeyRecord]) -> Option<String> {
-        let named = self.policy_of(before).map(|policy| policy.key_ids).unwrap_or_default();
+        let named = self.policy_of(before).map_or_default(|policy| policy.key_ids);
         policy.key_ids.iter().find_map(|(id, is_denied)| match keys.iter().find(|key| key.id == *id) {
             Some(key) if *is_denied && key.rights.admin => {
                 Some(format!("the policy has a Deny for the admin key {}, which could avoid it", key.name))
@@ -283,7 +283,7 @@ impl Context<'_> {
         if field == Field::Policy || field == Field::Block && keeps_policy {
             let public = |settings: &Settings| {
                 let policy = self.policy_of(settings).filter(|_| !has_flag(settings, RESTRICTS));
-                policy.map(|policy| policy.public).unwrap_or_default()
+                policy.map_or_default(|policy| policy.public)
             };
             let known = public(before);
             let added = public(after).into_iter().filter(|line| !known.contains(line));

@@ -186,7 +186,7 @@ fn differences(
             changes.push(change);
         }
     }
-    let before = present.map(describe).unwrap_or_default();
+    let before = present.map_or_default(describe);
     let after = describe(merged);
     let names = [&after, &before].into_iter().filter_map(Value::as_object).flat_map(Map::keys);
     let mut seen = BTreeSet::new();

@@ -174,7 +174,7 @@ impl ValueLog {
             self.adopt(disk, Vec::new());
         }
         for disk in self.disks() {
-            let directory = Some(&disk.path).filter(|_| !disk.is_journal());
+            let directory = (!disk.is_journal()).then_some(&disk.path);
             let entry = listed().find(|entry| disk.is(entry.directory.as_deref()));
             let role = entry.map_or(DiskRole::Removed, |entry| entry.role);
             // Only a start can compare its generation with the log.
@@ -357,7 +357,7 @@ impl ValueLog {
                 directory: disk.root.display().to_string(),
                 has_log: disk.is_journal(),
                 value_bytes: self.state.lock().files.bytes_on(disk.index),
-                cause: disk.directory().err().map(|error| error.to_string()).unwrap_or_default(),
+                cause: disk.directory().err().map_or_default(|error| error.to_string()),
                 ..DiskStatus::default()
             };
             if let Some(volume) = disk.volume().filter(|volume| volume.size_bytes > 0) {

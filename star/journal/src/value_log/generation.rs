@@ -137,7 +137,7 @@ impl Generation {
     /// Replaces a directory's file, durably.
     pub(super) fn write(&self, directory: &Directory, name: Name) -> io::Result<()> {
         let Rollback { batch, incarnation, has_diverged } = self.rollback.unwrap_or_default();
-        let mut bytes = self.progress.map(Progress::encode).unwrap_or_default();
+        let mut bytes = self.progress.map_or_default(Progress::encode);
         bytes.resize(BLOCK, 0);
         let header = [MAGIC, self.count, batch, incarnation, has_diverged.into(), self.predecessor];
         bytes.extend(with_checksum([&header[..], self.starts.as_flattened()].concat()));

@@ -72,7 +72,7 @@ impl LentRecord {
     }
 
     fn checksums(&self) -> Vec<u8> {
-        self.digest.map(|digest| ranges::block_checksums(&self.value, digest)).unwrap_or_default()
+        self.digest.map_or_default(|digest| ranges::block_checksums(&self.value, digest))
     }
 
     /// Returns its location.

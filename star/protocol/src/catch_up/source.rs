@@ -118,7 +118,7 @@ impl Part {
             Availability::Damaged => return self.is_unreadable = true,
         }
         let (value_bytes, modified) =
-            store.header_of(key).map(|header| (header.value_bytes, header.modified)).unwrap_or_default();
+            store.header_of(key).map_or_default(|header| (header.value_bytes, header.modified));
         if self.allowed_bytes > 0 && value_bytes > self.allowed_bytes {
             self.refused_bytes = Some(value_bytes);
             return;
@@ -244,7 +244,7 @@ impl Source {
                     }
                     Availability::Damaged => return None,
                 }
-                let deferred = begun.map(|begun| changed_keys(config, contents.recent, begun)).unwrap_or_default();
+                let deferred = begun.map_or_default(|begun| changed_keys(config, contents.recent, begun));
                 let offer = Offer::new(&request.kept, config);
                 part.add_scanned(facts, begun, after.as_deref(), offer, &deferred)
             }

@@ -142,7 +142,7 @@ impl LogRepair {
         let view = facts.view;
         let is_empty = log.committed == Seq(0) && view.resumed.is_none();
         let from = if is_empty || taken_over >= view.history() {
-            Some(log.committed).filter(|_| !log.covers(goal))?
+            (!log.covers(goal)).then_some(log.committed)?
         } else {
             // The log is of an earlier history. The present one can follow it only where the star has resumed from that order.
             let start = view.resumed_log()?;

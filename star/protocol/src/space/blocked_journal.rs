@@ -45,7 +45,7 @@ impl Blockage {
 
 #[cold]
 fn error(cx: &Context<'_, impl Io>, member: ServerId, code: ErrorCode, outcome: &str) -> ResponseBody {
-    let name = cx.shared.cluster.as_ref().map(|cluster| cluster.names([member].into_iter())).unwrap_or_default();
+    let name = cx.shared.cluster.as_ref().map_or_default(|cluster| cluster.names([member].into_iter()));
     let text = format!(
         "{outcome}: server {name} cannot write its journal, because it has no disk space, inodes or file descriptors left. Its log \
          says which. Remove other files from that disk, or enlarge it, but keep the journal's files"

@@ -37,7 +37,7 @@ impl Sickness {
     /// Follows the cluster document. One that cannot be decoded reports nobody.
     pub(super) fn update(&mut self, document: &Versioned) {
         if std::mem::replace(&mut self.revision, document.revision) != document.revision {
-            self.reported = ClusterState::decode(&document.value).as_ref().map(reported_machines).unwrap_or_default();
+            self.reported = ClusterState::decode(&document.value).as_ref().map_or_default(reported_machines);
         }
     }
 

@@ -3,12 +3,11 @@
 
 use std::{
     collections::BTreeMap,
-    io,
     path::PathBuf,
     sync::{Arc, Mutex},
 };
 
-use redb::{Builder, StorageBackend, backends::InMemoryBackend};
+use redb::{BackendError, Builder, StorageBackend, backends::InMemoryBackend};
 use serde::{Deserialize, Serialize};
 use star_control::{ClusterState, Revision, document::CLUSTER_KEY, machine::Command};
 use star_core::{Incarnation, hex::hex};
@@ -229,25 +228,25 @@ impl Recorder {
 }
 
 impl StorageBackend for Recorder {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         self.file.len()
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         self.file.read(offset, out)
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         self.record(Operation::SetLen(len as usize));
         self.file.set_len(len)
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         self.record(Operation::Sync);
         Ok(())
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         self.record(Operation::Write(offset as usize, data.to_vec()));
         self.file.write(offset, data)
     }

@@ -39,7 +39,7 @@ struct Trial {
 impl Backend {
     pub(super) fn new(file: File, disk: SlowDisk) -> io::Result<Self> {
         let len = file.metadata()?.len();
-        let opened = Self { blocks: Some(file.try_clone()?), file: backend(file)?, disk, trial: None };
+        let opened = Self { blocks: Some(file.try_clone()?), file: FileBackend::new(file), disk, trial: None };
         opened.allocate_for(len);
         Ok(opened)
     }
@@ -58,16 +58,17 @@ impl Backend {
     /// The file stays as it is, whatever is written.
     pub(super) fn trial(file: File) -> io::Result<Self> {
         let trial = Trial { len: file.metadata()?.len(), pages: BTreeMap::new() };
-        Ok(Self { file: backend(file)?, blocks: None, disk: SlowDisk::default(), trial: Some(Mutex::new(trial)) })
+        Ok(Self {
+            file: FileBackend::new(file),
+            blocks: None,
+            disk: SlowDisk::default(),
+            trial: Some(Mutex::new(trial)),
+        })
     }
 
     fn on_trial(&self) -> Option<MutexGuard<'_, Trial>> {
         self.trial.as_ref().map(|trial| trial.lock().unwrap_or_else(PoisonError::into_inner))
     }
-}
-
-fn backend(file: File) -> io::Result<FileBackend> {
-    FileBackend::new(file).map_err(io::Error::other)
 }
 
 impl Trial {
@@ -94,14 +95,14 @@ impl Trial {
 }
 
 impl StorageBackend for Backend {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         self.on_trial().map_or_else(|| self.file.len(), |trial| Ok(trial.len))
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         let Some(trial) = self.on_trial() else { return self.file.read(offset, out) };
         if offset + out.len() as u64 > trial.len {
-            return Err(io::ErrorKind::UnexpectedEof.into());
+            return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
         }
         for (at, part, in_page) in Trial::parts(offset, out.len()) {
             out[part].copy_from_slice(&trial.page(&self.file, at)?[in_page]);
@@ -109,7 +110,7 @@ impl StorageBackend for Backend {
         Ok(())
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         let Some(mut trial) = self.on_trial() else {
             self.disk.works()?;
             self.file.set_len(len)?;
@@ -120,7 +121,7 @@ impl StorageBackend for Backend {
         Ok(())
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         if self.trial.is_some() {
             return Ok(());
         }
@@ -128,7 +129,7 @@ impl StorageBackend for Backend {
         self.file.sync_data()
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         let Some(mut trial) = self.on_trial() else {
             self.disk.works()?;
             return self.file.write(offset, data);
@@ -142,7 +143,7 @@ impl StorageBackend for Backend {
         Ok(())
     }
 
-    fn close(&self) -> io::Result<()> {
+    fn close(&self) -> Result<(), BackendError> {
         self.file.close()
     }
 

@@ -34,7 +34,7 @@ pub(crate) fn entries_of(kind: Records, key: &str, value: &[u8]) -> Result<Vec<E
     }
     let Head { intent, inline, .. } = decode_head(key, value)?;
     // A backup reads the index after the head. It lacks only the inline entries, and what a change in progress has not written yet.
-    let mut entries = intent.map(|intent| intent.written).unwrap_or_default();
+    let mut entries = intent.map_or_default(|intent| intent.written);
     entries.extend_from_slice(inline.entries());
     entries.sort_by_key(|entry| std::cmp::Reverse(entry.position));
     Ok(entries)

@@ -92,7 +92,7 @@ fn merge_existing(live: &Bucket, saved: &Bucket, options: MergeOptions) -> Merge
 fn merge_missing(kept: Option<&Bucket>, saved: &Bucket, options: MergeOptions) -> MergedBucket {
     let mut bucket = saved.clone();
     let kept = kept.filter(|_| !(options.overwrite && options.all_settings));
-    let mut withheld = kept.map(|kept| bucket.restrict(kept)).unwrap_or_default();
+    let mut withheld = kept.map_or_default(|kept| bucket.restrict(kept));
     // The backup's grants predate a deny, and a key could avoid that by sending its requests unsigned.
     if withheld.contains(&"policy") {
         let mut denies = statements::split(bucket.access.policy_text());

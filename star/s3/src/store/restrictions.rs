@@ -81,7 +81,7 @@ impl Bucket {
 
     /// Returns whether an admin's deny forbids a caller to delete some object under `prefix`.
     pub(crate) fn admin_denies_deletes(&self, key_id: Option<&str>, prefix: &str) -> Result<bool> {
-        let rules = self.admin_policy()?.map(|policy| policy.deny_rules(&self.name, true)).unwrap_or_default();
+        let rules = self.admin_policy()?.map_or_default(|policy| policy.deny_rules(&self.name, true));
         let prefix = format!("{}/{prefix}", self.name);
         let mut binding = rules.iter().filter(|rule| rule.key_ids.selects(|id| Some(id.as_str()) == key_id));
         Ok(binding.any(|rule| rule.may_forbid_under(Verb::Delete, &prefix)))

@@ -59,7 +59,7 @@ impl PinWord<'_> {
 
     /// Gives up any ownership, and takes no lock.
     pub(super) fn remove_owner(self) {
-        if self.further_owners.fetch_update(AcqRel, Acquire, |count| count.checked_sub(1)).is_err() {
+        if self.further_owners.try_update(AcqRel, Acquire, |count| count.checked_sub(1)).is_err() {
             self.word.store(0, Release);
         }
     }

@@ -45,5 +45,5 @@ pub(super) fn runs_at(memory: &Memory, geometry: &Geometry, at: usize) -> Vec<Ru
     let block = (at < memory.end()).then(|| Block::read(memory, geometry, at)).flatten();
     let block = block.filter(|block| block.shape.value_bytes() <= HEAD_BYTES_MAX);
     let trailer = block.and_then(|block| block.copy_trailer(memory, &mut buffer));
-    trailer.map(|trailer| trailer.runs().iter().map(|run| run.id).collect()).unwrap_or_default()
+    trailer.map_or_default(|trailer| trailer.runs().iter().map(|run| run.id).collect())
 }

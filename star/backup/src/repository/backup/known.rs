@@ -86,7 +86,7 @@ impl Known<'_> {
         inventory: &Inventory,
         work: impl FnOnce(&mut Known<'_>) -> Result<T>,
     ) -> Result<T> {
-        let file = FileBackend::new(tempfile::tempfile().map_err(unusable)?).map_err(unusable)?;
+        let file = FileBackend::new(tempfile::tempfile().map_err(unusable)?);
         let database = Database::builder().set_cache_size(CACHE_BYTES).create_with_backend(file).map_err(unusable)?;
         let transaction = database.begin_write().map_err(unusable)?;
         let table = transaction.open_table(TableDefinition::new("known")).map_err(unusable)?;

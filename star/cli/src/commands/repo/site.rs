@@ -188,7 +188,7 @@ mod tests {
 
     #[test]
     fn a_record_needs_a_known_format_and_only_the_files_of_a_key_folder() {
-        let error = |bytes: &[u8]| Site::decode(Some(bytes)).err().map(|error| error.message()).unwrap_or_default();
+        let error = |bytes: &[u8]| Site::decode(Some(bytes)).err().map_or_default(|error| error.message());
         assert_eq!(error(&record(1, "ca.key")), "");
         assert!(error(&record(2, "ca.key")).contains("unknown format 2"));
         for name in ["../config.toml", "/ca.key", "", "keys/ca.key"] {

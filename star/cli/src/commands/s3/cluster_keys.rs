@@ -113,7 +113,7 @@ impl Poller {
 
     async fn poll(&mut self) -> Result<(), CliError> {
         let began = Clock.now();
-        let document = self.plane.get(KEYS_DOCUMENT).await?.map(|found| found.value).unwrap_or_default();
+        let document = self.plane.get(KEYS_DOCUMENT).await?.map_or_default(|found| found.value);
         if self.document.as_ref() != Some(&document) {
             let keyring = if document.is_empty() {
                 Keyring::default()

@@ -198,7 +198,7 @@ impl Report<'_> {
         if self.global.json {
             return output::json_line(outcome);
         }
-        let reason = outcome.reason.as_ref().map(|reason| format!(": {reason}")).unwrap_or_default();
+        let reason = outcome.reason.as_ref().map_or_default(|reason| format!(": {reason}"));
         output::line(output::printable(&format!("{label} {:?}{reason}", outcome.key)))
     }
 

@@ -47,7 +47,7 @@ impl Complete for Completer {
         let candidates = match before.as_slice() {
             [] => COMMANDS.iter().map(|(name, ..)| (*name).to_owned()).collect(),
             ["use" | "failLink" | "fixLink" | "failProcess"] | ["failLink" | "fixLink", _] => {
-                self.session.try_borrow().map(|session| session.server_names()).unwrap_or_default()
+                self.session.try_borrow().map_or_default(|session| session.server_names())
             }
             ["time"] => vec!["on".to_owned(), "off".to_owned()],
             [command] if takes_key(command) => self.keys(word),

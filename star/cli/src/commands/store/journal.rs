@@ -165,7 +165,7 @@ pub(super) fn verify(global: &GlobalArgs, opened: &OfflineJournal) -> CliResult 
             "damaged_values": values,
         }))?;
     } else {
-        let objects = objects.map(|objects| format!("{} and ", output::objects(objects))).unwrap_or_default();
+        let objects = objects.map_or_default(|objects| format!("{} and ", output::objects(objects)));
         let batches = output::count(batches);
         output::line(format!("{path}: {objects}{batches} batches intact, {}", output::errors(damage.len() as u64)))?;
         damage.iter().try_for_each(|one| output::line(format!("  {one}")))?;

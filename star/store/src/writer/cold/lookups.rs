@@ -143,7 +143,7 @@ impl ColdKeys {
     /// Ends a turn, and returns the reads that have ended, each with its tag.
     pub(crate) fn take_results(&mut self, now: Time) -> Vec<(u64, IndexResult)> {
         self.cache.end_turn(now);
-        self.reader.as_ref().map(IndexReader::take_results).unwrap_or_default()
+        self.reader.as_ref().map_or_default(IndexReader::take_results)
     }
 
     /// Ends the read of a key. Returns whether to load it: a client reads it, and the result is not outdated.

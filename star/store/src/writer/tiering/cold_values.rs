@@ -8,7 +8,7 @@ use super::{Tiering, fetch_cache::FetchCache, ranges::Ranges};
 impl Tiering {
     /// Counts the values of an index that a start has opened. If a file lacks some, a walk finds their keys.
     pub(crate) fn count_cold_values(&mut self, cold: &Totals) {
-        let lengths = self.copies.files().map(|files| files.lengths()).unwrap_or_default();
+        let lengths = self.copies.files().map_or_default(|files| files.lengths());
         for (file, (live_bytes, end)) in &cold.files {
             self.copies.file_table.add_live(*file, *live_bytes);
             if lengths.get(file).is_none_or(|length| length < end) {

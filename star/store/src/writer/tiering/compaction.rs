@@ -102,7 +102,7 @@ impl Compaction {
 
     /// Updates the table of files. Returns some that have no live records, and can be removed unless the journal references them.
     pub(crate) fn unused_files(&mut self, now: Time, copies: &mut Copies) -> Vec<u32> {
-        for (file, length) in copies.files().map(ValueLog::take_changed).unwrap_or_default() {
+        for (file, length) in copies.files().map_or_default(ValueLog::take_changed) {
             copies.file_table.set_length(file, length);
         }
         if copies.file_table.update() {

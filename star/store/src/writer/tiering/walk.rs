@@ -78,7 +78,7 @@ impl Walk {
                 Reach::Values => cold.has_values(star),
                 Reach::AllKeys => cold.has_cold_keys(star),
             };
-            let position = self.after.as_deref().map(KeyRange::successor).unwrap_or_default();
+            let position = self.after.as_deref().map_or_default(KeyRange::successor);
             if !has_cold || self.skipped == Some(self.star) {
                 self.page = None;
             } else if !self.fetch_page(cold, &position) {

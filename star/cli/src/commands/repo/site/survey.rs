@@ -58,7 +58,7 @@ impl Survey {
         let state = newest_state(statuses.iter())?.clone();
         let placements = texts.iter().filter_map(|text| field::<PlacementStatus>(text, PlacementStatus::FIELD));
         let latest = placements.filter_map(|placement| placement.settings).max_by_key(|status| status.generation);
-        let mut settings = latest.map(|status| status.values).unwrap_or_default();
+        let mut settings = latest.map_or_default(|status| status.values);
         settings.insert(STARS.to_owned(), state.stars.len() as u64);
         let value_bytes_max = statuses.iter().map(|status| status.value_bytes_max).filter(|bytes| *bytes > 0).max();
         settings.extend(value_bytes_max.map(|bytes| ("limits.value_bytes_max".to_owned(), bytes)));
