@@ -132,11 +132,20 @@ pub(crate) fn peer_seeds() -> Vec<Vec<u8>> {
     seeds
 }
 
+/// Marks a frame of the journal that has a shard's number in place of a header, and the leader's records as its value.
+const BATCH: u32 = 1 << 31;
+
 /// Decodes journal records. The input has the header and the value of each, and the target adds their lengths.
+///
+/// No header is a single byte, so that stands for the shard of a [`BATCH`].
 pub(crate) fn records(input: &[u8]) -> bool {
     let mut batch = Vec::new();
     for (header, value) in parts::pairs(input) {
-        batch.extend([header, value].iter().flat_map(|part| (part.len() as u32).to_le_bytes()));
+        let (first, header) = match *header {
+            [shard] => (BATCH | u32::from(shard), &[][..]),
+            _ => (header.len() as u32, header),
+        };
+        batch.extend([first, value.len() as u32].map(u32::to_le_bytes).as_flattened());
         batch.extend([header, value].concat());
     }
     drop((Recovered::inspect([input].into_iter()), Recovered::first_cluster([&batch[..]].into_iter())));
@@ -153,8 +162,9 @@ pub(crate) fn record_seeds() -> Vec<Vec<u8>> {
     let without_lengths = |mut batch: &[u8]| {
         let mut fields = Vec::new();
         while let Some(lengths) = batch.split_off(..8) {
-            for length in lengths.as_chunks().0 {
-                fields.extend(batch.split_off(..u32::from_le_bytes(*length) as usize));
+            for bytes in lengths.as_chunks().0 {
+                let length = u32::from_le_bytes(*bytes);
+                fields.extend(if length & BATCH == 0 { batch.split_off(..length as usize) } else { Some(&bytes[..1]) });
             }
         }
         parts::join(fields)
