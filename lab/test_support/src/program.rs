@@ -20,8 +20,8 @@ const GLOBAL_FLAGS: [&str; 4] = ["--config", "--connect", "--key-file", "--set"]
 
 /// Returns the path of `star`: `TEST_STAR_PROGRAM` if it is set, or else the one that was built with the test program.
 pub fn star_program() -> PathBuf {
-    // The test program is in `target/PROFILE/deps`.
-    let built = || env::current_exe().expect("the test program").ancestors().nth(2).expect("a profile").join("star");
+    // The test program is in `target/PROFILE/build/PACKAGE/HASH/out`.
+    let built = || env::current_exe().expect("the test program").ancestors().nth(5).expect("a profile").join("star");
     env::var_os("TEST_STAR_PROGRAM").map_or_else(built, PathBuf::from)
 }
 
