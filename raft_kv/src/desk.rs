@@ -52,7 +52,6 @@ impl Asker {
 pub(crate) type Answers = Vec<(Token, Response)>;
 
 /// Clients' requests at a server. Not a replication protocol by itself, and not pure: it hands requests to tasks.
-#[derive(Debug)]
 pub(crate) struct Desk {
     hand_on: mpsc::UnboundedSender<Work>,
     status: Arc<Status>,

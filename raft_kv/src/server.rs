@@ -23,6 +23,7 @@ use star_raft::{
     rpc::Told,
     seat::Seat,
     store::{self, Opened},
+    transfer::Incoming,
     types::Raft,
 };
 use tokio::{
@@ -276,7 +277,11 @@ async fn start_raft(options: &KvOptions, kept: Kept) -> Result<(Seat<Objects>, S
         .await
         .map_err(|error| unusable(error.to_string()))?;
     let (plane, patience) = (options.group(), options.times.patience());
-    Ok((Seat { raft, log: shared, durable, patience, store, plane, links }, machine, network))
+    Ok((
+        Seat { raft, log: shared, durable, patience, store, plane, links, incoming: Incoming::default() },
+        machine,
+        network,
+    ))
 }
 
 fn config(options: &KvOptions) -> Config {
@@ -290,7 +295,6 @@ fn config(options: &KvOptions) -> Config {
         install_snapshot_timeout: milliseconds(options.times.answer),
         // By the bytes of the log as well, which the library does not count.
         snapshot_policy: SnapshotPolicy::Never,
-        snapshot_max_chunk_size: 1 << 20,
         max_in_snapshot_log_to_keep: ENTRIES_KEPT,
         max_payload_entries: 256,
         ..Config::default()

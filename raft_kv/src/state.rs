@@ -1,19 +1,21 @@
 //! The machine as the library drives it: entries in, snapshots out.
 
 use std::{
-    io::Cursor,
+    io,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
 use bytes::Bytes;
+use futures_util::{Stream, TryStreamExt as _};
 use openraft::{
-    EntryPayload, OptionalSend, RaftSnapshotBuilder, Snapshot, StorageIOError, StoredMembership, TokioRuntime,
-    storage::RaftStateMachine,
+    EntryPayload, RaftSnapshotBuilder, StoredMembership,
+    storage::{EntryResponder, RaftStateMachine},
+    type_config::alias::SnapshotMetaOf,
 };
 use serde::{Deserialize, Serialize};
 use star_raft::{
     store::{Disk, Kept, Latest, decoded, encoded, keep, sent},
-    types::{Entry, Group, LogId, Membership, Site, SnapshotMeta, StorageError, StoreId},
+    types::{Entry, Group, LogId, Membership, Site, Snapshot, SnapshotMeta, StoreId},
 };
 use tokio::sync::Notify;
 
@@ -26,12 +28,11 @@ openraft::declare_raft_types!(
         R = Vec<Outcome>,
         NodeId = StoreId,
         Node = Site,
-        Entry = openraft::Entry<Objects>,
-        SnapshotData = Cursor<Vec<u8>>,
-        AsyncRuntime = TokioRuntime,
 );
 
 impl Group for Objects {
+    type State = State;
+
     const NAME: &'static str = "key-value store";
     const FILE: &'static str = "objects.redb";
     const DISK_THREAD: &'static str = "raft-disk";
@@ -86,6 +87,22 @@ impl SharedMachine {
         self.snapshot_due.notified().await;
     }
 
+    /// Applies a committed entry, and returns the outcomes of its writes.
+    fn apply(&self, entry: Entry<Objects>) -> Vec<Outcome> {
+        let mut content = self.content();
+        content.applied = Some(entry.log_id);
+        let (bytes, outcomes) = match entry.payload {
+            EntryPayload::Blank => (0, Vec::new()),
+            EntryPayload::Normal(batch) => (batch.bytes(), content.machine.apply(batch)),
+            EntryPayload::Membership(membership) => {
+                content.membership = StoredMembership::new(Some(entry.log_id), membership);
+                (0, Vec::new())
+            }
+        };
+        self.grow((1, bytes), content.machine.held());
+        outcomes
+    }
+
     /// So much was applied, and the machine holds `held` objects and bytes of them.
     fn grow(&self, (entries, bytes): (u64, u64), held: (u64, u64)) {
         let mut grown = self.grown.lock().unwrap_or_else(PoisonError::into_inner);
@@ -123,7 +140,9 @@ pub(crate) struct Builder {
 }
 
 impl RaftSnapshotBuilder<Objects> for Builder {
-    async fn build_snapshot(&mut self) -> Result<Snapshot<Objects>, StorageError> {
+    type SnapshotData = Bytes;
+
+    async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
         let kept = (self.meta.clone(), Bytes::from(encoded(&self.content)));
         keep(&self.disk, &self.latest, kept.clone()).await?;
         Ok(sent(kept))
@@ -131,70 +150,42 @@ impl RaftSnapshotBuilder<Objects> for Builder {
 }
 
 impl RaftStateMachine<Objects> for State {
+    type SnapshotData = Bytes;
     type SnapshotBuilder = Builder;
 
-    async fn applied_state(&mut self) -> Result<(Option<LogId>, Membership), StorageError> {
+    async fn applied_state(&mut self) -> io::Result<(Option<LogId>, Membership)> {
         let content = self.machine.content();
         Ok((content.applied, content.membership.clone()))
     }
 
-    async fn apply<I>(&mut self, entries: I) -> Result<Vec<Vec<Outcome>>, StorageError>
+    async fn apply<S>(&mut self, mut entries: S) -> io::Result<()>
     where
-        I: IntoIterator<Item = Entry<Objects>> + OptionalSend,
-        I::IntoIter: OptionalSend,
+        S: Stream<Item = io::Result<EntryResponder<Objects>>> + Unpin + Send,
     {
-        let mut content = self.machine.content();
-        let (mut grown, mut bytes) = (0, 0);
-        let apply = |entry: Entry<Objects>| {
-            content.applied = Some(entry.log_id);
-            grown += 1;
-            match entry.payload {
-                EntryPayload::Blank => Vec::new(),
-                EntryPayload::Normal(batch) => {
-                    bytes += batch.bytes();
-                    content.machine.apply(batch)
-                }
-                EntryPayload::Membership(membership) => {
-                    content.membership = StoredMembership::new(Some(entry.log_id), membership);
-                    Vec::new()
-                }
+        while let Some((entry, responder)) = entries.try_next().await? {
+            let outcomes = self.machine.apply(entry);
+            if let Some(responder) = responder {
+                responder.send(outcomes);
             }
-        };
-        let outcomes = entries.into_iter().map(apply).collect();
-        let held = content.machine.held();
-        drop(content);
-        self.machine.grow((grown, bytes), held);
-        Ok(outcomes)
+        }
+        Ok(())
     }
 
     async fn get_snapshot_builder(&mut self) -> Builder {
         let content = self.machine.content().clone();
-        let meta = SnapshotMeta {
-            last_log_id: content.applied,
-            last_membership: content.membership.clone(),
-            snapshot_id: content.applied.map_or_else(|| "empty".to_owned(), |applied| applied.to_string()),
-        };
+        let meta = SnapshotMeta::new(content.applied, content.membership.clone());
         Builder { content, meta, disk: self.disk.clone(), latest: self.latest.clone() }
     }
 
-    async fn begin_receiving_snapshot(&mut self) -> Result<Box<Cursor<Vec<u8>>>, StorageError> {
-        Ok(Box::default())
-    }
-
-    async fn install_snapshot(
-        &mut self,
-        meta: &SnapshotMeta,
-        snapshot: Box<Cursor<Vec<u8>>>,
-    ) -> Result<(), StorageError> {
-        let unusable = |why: String| StorageIOError::read_snapshot(Some(meta.signature()), &std::io::Error::other(why));
-        let bytes = Bytes::from(snapshot.into_inner());
-        let content: Content = decoded(&bytes).map_err(unusable)?;
-        keep(&self.disk, &self.latest, (meta.clone(), bytes)).await?;
+    async fn install_snapshot(&mut self, meta: &SnapshotMetaOf<Objects>, bytes: Bytes) -> io::Result<()> {
+        let meta = SnapshotMeta::new(meta.last_log_id, meta.last_membership.clone());
+        let content: Content = decoded(&bytes).map_err(io::Error::other)?;
+        keep(&self.disk, &self.latest, (meta, bytes)).await?;
         *self.machine.content() = content;
         Ok(())
     }
 
-    async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<Objects>>, StorageError> {
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
         Ok(self.latest.sent())
     }
 }

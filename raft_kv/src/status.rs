@@ -2,31 +2,24 @@
 
 use std::sync::OnceLock;
 
-use openraft::{RaftMetrics, ServerState};
-use star_raft::types::{Site, StoreId};
-use tokio::sync::watch;
+use openraft::{RaftMetrics, ServerState, async_runtime::WatchReceiver as _};
+use star_raft::types::Watched;
 
-use crate::state::SharedMachine;
+use crate::state::{Objects, SharedMachine};
 
 /// What is known once Raft runs.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(crate) struct Status(OnceLock<Source>);
 
-#[derive(Debug)]
 struct Source {
     name: String,
-    metrics: watch::Receiver<RaftMetrics<StoreId, Site>>,
+    metrics: Watched<RaftMetrics<Objects>, Objects>,
     machine: SharedMachine,
 }
 
 impl Status {
     /// Only the first call counts.
-    pub(crate) fn begin(
-        &self,
-        name: String,
-        metrics: watch::Receiver<RaftMetrics<StoreId, Site>>,
-        machine: SharedMachine,
-    ) {
+    pub(crate) fn begin(&self, name: String, metrics: Watched<RaftMetrics<Objects>, Objects>, machine: SharedMachine) {
         // There is one of them, and it begins once.
         let _ = self.0.set(Source { name, metrics, machine });
     }
@@ -34,7 +27,7 @@ impl Status {
     /// As JSON.
     pub(crate) fn json(&self) -> String {
         let Some(source) = self.0.get() else { return "{}".to_owned() };
-        let metrics = source.metrics.borrow().clone();
+        let metrics = source.metrics.borrow_watched().clone();
         let role = match metrics.state {
             ServerState::Leader => "leader",
             ServerState::Candidate => "candidate",

@@ -3,8 +3,9 @@
 use std::{rc::Rc, sync::Arc, time::Duration};
 
 use openraft::{
-    ServerState,
-    error::{CheckIsLeaderError, ClientWriteError, RaftError},
+    Instant as _, ReadPolicy, ServerState,
+    async_runtime::WatchReceiver as _,
+    errors::{ClientWriteError, ForwardReason, LinearizableReadError, RaftError},
 };
 use star_core::{
     ErrorCode,
@@ -60,9 +61,18 @@ impl Worker {
         };
         match timeout(self.answer, self.seat.raft.client_write(batch)).await {
             Ok(Ok(written)) => answers(askers, &written.data),
-            Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_)))) => {
-                all(&unsure("another server became the leader"))
+            Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(to))))
+                if to.reason == ForwardReason::LeaseExpired =>
+            {
+                let text = format!(
+                    "no majority of the {} servers has replied recently: writes fail until one does",
+                    self.servers
+                );
+                all(&ResponseBody::error(ErrorCode::NotServing, text))
             }
+            Ok(Err(RaftError::APIError(
+                ClientWriteError::ForwardToLeader(_) | ClientWriteError::LogEntryDiscarded(_),
+            ))) => all(&unsure("another server became the leader")),
             Ok(Err(error)) => all(&unsure(&error.to_string())),
             Err(_) => all(&unsure(&self.no_majority())),
         }
@@ -86,9 +96,9 @@ impl Worker {
     }
 
     async fn confirm(&self) -> Result<(), ResponseBody> {
-        match timeout(self.answer, self.seat.raft.ensure_linearizable()).await {
+        match timeout(self.answer, self.seat.raft.ensure_linearizable(ReadPolicy::ReadIndex)).await {
             Ok(Ok(_)) => Ok(()),
-            Ok(Err(RaftError::APIError(CheckIsLeaderError::ForwardToLeader(_)))) => Err(self.not_leader(None)),
+            Ok(Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(_)))) => Err(self.not_leader(None)),
             Ok(Err(_)) | Err(_) => {
                 let text = format!("{}: reads fail until a majority replies", self.no_majority());
                 Err(ResponseBody::error(ErrorCode::NotServing, text))
@@ -99,15 +109,15 @@ impl Worker {
     /// Nothing was done if this refuses.
     fn leads(&self) -> Result<(), ResponseBody> {
         let raft = &self.seat.raft;
-        let silent = raft.data_metrics().borrow().millis_since_quorum_ack.map(Duration::from_millis);
+        let silent = raft.data_metrics().borrow_watched().last_quorum_acked.map(|acked| acked.elapsed());
         let metrics = raft.server_metrics();
-        let metrics = metrics.borrow();
+        let metrics = metrics.borrow_watched();
         if metrics.state != ServerState::Leader || metrics.current_leader != Some(self.seat.store) {
             let leader = metrics.current_leader.filter(|leader| *leader != self.seat.store);
             let site = leader.and_then(|leader| metrics.membership_config.membership().get_node(&leader).cloned());
             return Err(self.not_leader(site.map(|site| site.addr)));
         }
-        if silent.is_some_and(|silent| silent > self.answer) {
+        if self.servers > 1 && silent.is_some_and(|silent| silent > self.answer) {
             let text = format!("{}: reads and writes fail until a majority replies", self.no_majority());
             return Err(ResponseBody::error(ErrorCode::NotServing, text));
         }

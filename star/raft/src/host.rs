@@ -9,6 +9,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use openraft::async_runtime::WatchReceiver as _;
 use star_control::{
     EmbeddedClient,
     clock::PlaneClock,
@@ -181,7 +182,7 @@ impl RaftHost {
     /// The member that leads, as far as this one knows.
     pub fn leader(&self) -> Option<Member> {
         let metrics = self.0.current.service()?.seat.raft.server_metrics();
-        let metrics = metrics.borrow();
+        let metrics = metrics.borrow_watched();
         let site = metrics.current_leader.and_then(|leader| metrics.membership_config.membership().get_node(&leader));
         site.map(|site| Member::new(&site.name, &site.addr))
     }

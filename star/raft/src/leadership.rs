@@ -1,7 +1,7 @@
 //! Confirms with a majority that this member still leads: the `ReadIndex` check of the Raft thesis, section 6.4.
 //!
-//! `openraft` has this check too, but it fails whenever a round trip takes longer than the heartbeat interval. Here calls that arrive
-//! together share one round of heartbeats.
+//! `openraft` has this check too, but it would count the heartbeats that [`crate::network`] reports as acknowledged without a response.
+//! Here calls that arrive together share one round of heartbeats.
 
 use std::{
     collections::BTreeSet,
@@ -9,10 +9,7 @@ use std::{
     time::Duration,
 };
 
-use openraft::{
-    ServerState,
-    raft::{AppendEntriesRequest, AppendEntriesResponse},
-};
+use openraft::{ServerState, async_runtime::WatchReceiver as _, raft::AppendEntriesRequest};
 use star_control::clock::PlaneClock;
 use star_core::planted::is_planted;
 use tokio::{
@@ -22,7 +19,7 @@ use tokio::{
 };
 
 use crate::{
-    rpc::{Ask, Told},
+    rpc::{AppendEntriesResponse, Ask, Told},
     serve::Service,
     types::{Reign, StoreId, Types},
 };
@@ -58,7 +55,7 @@ pub(crate) async fn confirm(service: &Service) -> Option<Reign> {
     service.rounds.requested.notify_one();
     let reign = result.await.ok()??;
     let mut progress = service.seat.raft.data_metrics();
-    let applied = progress.wait_for(|data| data.last_applied.is_some_and(|last| last.leader_id >= reign));
+    let applied = progress.wait_until(|data| data.last_applied.is_some_and(|last| last.leader_id >= reign));
     let applied = applied.await.ok()?.last_applied?;
     (applied.leader_id == reign).then_some(reign)
 }
@@ -93,12 +90,15 @@ pub(crate) async fn run_rounds(service: Arc<Service>) {
 /// Returns this member's term, if it leads and a majority confirms that.
 async fn run_round(service: &Service) -> Option<Reign> {
     let Service { seat, network, .. } = service;
-    let metrics = seat.raft.server_metrics().borrow().clone();
+    let metrics = seat.raft.server_metrics().borrow_watched().clone();
     let vote = metrics.vote;
     let membership = metrics.membership_config.membership();
     // The metrics may be older than a vote for another member.
     let own_vote = seat.lock_log().vote;
-    if metrics.state != ServerState::Leader || own_vote.map(|own| own.leader_id) != Some(vote.leader_id) {
+    if metrics.state != ServerState::Leader
+        || !vote.committed
+        || own_vote.map(|own| own.leader_id) != Some(vote.leader_id)
+    {
         return None;
     }
     service.ticker.on_heartbeat(PlaneClock::now());

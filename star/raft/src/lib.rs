@@ -48,6 +48,7 @@ pub mod seat;
 mod serve;
 pub mod store;
 mod ticker;
+pub mod transfer;
 pub mod types;
 
 pub use contacts::Obstacle;

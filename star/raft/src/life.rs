@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use openraft::{Config, SnapshotPolicy};
+use openraft::{Config, SnapshotPolicy, StepDownPolicy, async_runtime::WatchReceiver as _};
 use star_control::{ClusterState, ServerRecord, Standing, clock::PlaneClock, document::CLUSTER_KEY, embedded::Reply};
 use tokio::{sync::watch, task::JoinSet};
 use tracing::{error, info};
@@ -32,6 +32,7 @@ use crate::{
     serve::Service,
     store::{self, Held, Identity, Opened, SharedReplica, StateStore, encoded},
     ticker,
+    transfer::Incoming,
     types::{Group as _, Raft, StoreId, Types},
 };
 
@@ -39,8 +40,9 @@ use crate::{
 const SNAPSHOT_EVERY: u64 = 1000;
 /// … and so many are kept before it, for members that are only a little behind.
 const ENTRIES_KEPT: u64 = 200;
-/// The library's timer cannot be stopped, so it is made slow. [`ticker`] starts the heartbeats, and [`Network`] times the calls out.
-const LIBRARY_HEARTBEAT_MS: u64 = 2000;
+/// The library's longest election timeout, which is also its leader's lease. It refuses writes unless a majority has acknowledged a call
+/// that was sent within that time, which a long round trip never allows. So the lease is made endless, and [`election`] waives it.
+const LIBRARY_LEASE: Duration = Duration::from_hours(24);
 /// How long a member may take to end.
 pub(crate) const STOP_LIMIT: Duration = Duration::from_secs(2);
 /// How often a stopping member checks whether other stopping servers still need it.
@@ -246,7 +248,7 @@ impl Life {
         }
         let mut metrics = service.seat.raft.metrics();
         let ended = async {
-            match metrics.wait_for(|metrics| metrics.running_state.is_err()).await {
+            match metrics.wait_until(|metrics| metrics.running_state.is_err()).await {
                 Ok(metrics) => metrics.running_state.as_ref().err().map(ToString::to_string),
                 Err(_) => None,
             }
@@ -350,14 +352,22 @@ async fn start_raft(
     let state = StateStore::new(replica.clone(), disk, snapshot)
         .map_err(|why| StartError::Damaged { path: options.directory.clone(), why })?;
     let config = config(options, store).validate().map_err(|error| StartError::System(error.to_string()))?;
-    let config = Config { heartbeat_interval: LIBRARY_HEARTBEAT_MS, enable_heartbeat: false, ..config };
     let shared = log.shared();
     let raft = Raft::new(store, Arc::new(config), network.clone(), log, state)
         .await
         .map_err(|error| StartError::Store { path: options.directory.clone(), why: error.to_string() })?;
     network.metrics.get_or_init(|| raft.server_metrics());
     let (plane, patience) = (identity.group, options.times.patience());
-    let seat = Seat { raft, log: shared, durable, patience, store, plane, links: Links::default() };
+    let seat = Seat {
+        raft,
+        log: shared,
+        durable,
+        patience,
+        store,
+        plane,
+        links: Links::default(),
+        incoming: Incoming::default(),
+    };
     // The library publishes the stored membership when its task has started.
     seat.raft.is_initialized().await.map_err(|error| StartError::System(error.to_string()))?;
     Ok(Service::new(seat, network, replica, options.clone(), identity, findings, hangs))
@@ -365,19 +375,19 @@ async fn start_raft(
 
 fn config(options: &RaftOptions, store: StoreId) -> Config {
     let milliseconds = |time: Duration| time.as_millis() as u64;
-    let (election_min, election_max) = options.election_timeouts(store);
     Config {
         cluster_name: options.cluster.clone(),
         heartbeat_interval: milliseconds(options.times.heartbeat),
-        election_timeout_min: milliseconds(election_min),
-        election_timeout_max: milliseconds(election_max),
+        election_timeout_min: milliseconds(options.election_timeouts(store).0),
+        election_timeout_max: milliseconds(LIBRARY_LEASE),
         install_snapshot_timeout: milliseconds(options.times.answer.max(Duration::from_secs(2))),
         snapshot_policy: SnapshotPolicy::LogsSinceLast(SNAPSHOT_EVERY),
-        snapshot_max_chunk_size: 1 << 20,
         max_in_snapshot_log_to_keep: ENTRIES_KEPT,
         max_payload_entries: 64,
-        // `election::run` starts the elections.
+        // `election` starts the elections and ends a leadership, and `ticker` starts the heartbeats.
         enable_elect: false,
+        removed_leader_step_down: StepDownPolicy::Never,
+        enable_tick: false,
         ..Config::default()
     }
 }

@@ -1,21 +1,18 @@
 //! Calls from this member to the others.
 
 use std::{
-    io,
     sync::{Arc, Mutex, OnceLock, PoisonError},
     time::Duration,
 };
 
 use bytes::Bytes;
 use openraft::{
-    EntryPayload, RaftNetwork, RaftNetworkFactory,
-    error::{InstallSnapshotError, NetworkError, PayloadTooLarge, RPCError, RaftError, RemoteError, Unreachable},
+    EntryPayload, RaftNetworkFactory, RaftNetworkV2,
+    async_runtime::WatchReceiver as _,
+    errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable},
     metrics::RaftServerMetrics,
     network::{Backoff, RPCOption},
-    raft::{
-        AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest, InstallSnapshotResponse, VoteRequest,
-        VoteResponse,
-    },
+    raft::{self, AppendEntriesRequest, AppendError, AppendResult, ConflictHint, SnapshotResponse},
 };
 use star_control::{
     clock::PlaneClock,
@@ -28,16 +25,16 @@ use star_core::{
     network::Cause,
     planted::is_planted,
 };
-use tokio::sync::watch;
 
 use crate::{
     contacts::Contacts,
     election::Grants,
     membership::directory::Directory,
     pipeline::{Pipeline, Range},
-    rpc::{Ask, MemberCall, Refusal, Told},
+    rpc::{AppendEntriesResponse, Ask, MemberCall, Refusal, Told, VoteRequest, VoteResponse},
     store::{Durable, Log, encoded},
-    types::{Group, LogId, Site, StoreId, Vote},
+    transfer,
+    types::{Group, LogId, Site, Snapshot, StoreId, Types, Vote, Watched},
 };
 
 /// The most bytes of a call that surely fit a frame.
@@ -56,10 +53,8 @@ const LEARNER_INTERVAL: Duration = Duration::from_millis(500);
 /// For how long a voter's response makes those to heartbeats needless. Renewals of a default lease get one more often.
 pub(crate) const RESPONSE_VALID_FOR: Duration = Duration::from_millis(225);
 
-type Failure<E = openraft::error::Infallible> = RPCError<StoreId, Site, RaftError<StoreId, E>>;
-
 /// Makes the ways to other members.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct Network {
     /// Carries the calls.
     pub carrier: Arc<dyn Carrier>,
@@ -71,12 +66,12 @@ pub struct Network {
     /// This member's log, if its group changes members.
     pub(crate) log: Option<Arc<Mutex<Log>>>,
     /// This member's state, once the library runs, if its group changes members.
-    pub(crate) metrics: Arc<OnceLock<watch::Receiver<RaftServerMetrics<StoreId, Site>>>>,
+    pub(crate) metrics: Arc<OnceLock<Watched<RaftServerMetrics<Types>>>>,
     pub(crate) contacts: Contacts,
     pub(crate) grants: Grants,
-    /// How long a response is awaited, although the library has timed the call out.
+    /// How long a response is awaited, although the call has been repeated.
     pub(crate) limit: Duration,
-    /// Replaces the library's timeout of a replication call.
+    /// After how long a replication call is repeated. A late response may then answer a later call, so the library's reads are unsafe.
     pub(crate) append_timeout: Option<Duration>,
 }
 
@@ -106,7 +101,9 @@ impl Network {
 
     /// Returns whether a member has no vote in this member's latest membership.
     fn is_learner(&self, store: StoreId) -> bool {
-        self.metrics.get().is_some_and(|it| it.borrow().membership_config.voter_ids().all(|voter| voter != store))
+        self.metrics
+            .get()
+            .is_some_and(|it| it.borrow_watched().membership_config.voter_ids().all(|voter| voter != store))
     }
 
     /// Returns whether this member has voted again since it led with `vote`.
@@ -171,11 +168,13 @@ impl<G: Group> RaftNetworkFactory<G> for Network {
             addr: site.addr.clone(),
             pipeline: Pipeline::default(),
             acknowledged: None,
+            is_matched: false,
+            retry_at: Time::ZERO,
         }
     }
 }
 
-/// The way to one other member.
+/// The way to one other member. The library has one each for entries, heartbeats, a snapshot and a vote.
 pub struct Peer {
     network: Network,
     target: StoreId,
@@ -183,11 +182,24 @@ pub struct Peer {
     pipeline: Pipeline,
     /// The last entry and the commit index of the latest successful call, and when it ended.
     acknowledged: Option<([Option<LogId>; 2], Time)>,
+    /// Whether the member has accepted a call since its last conflict.
+    is_matched: bool,
+    /// Until when the member is left alone, because it was unreachable.
+    retry_at: Time,
 }
 
 impl Peer {
-    async fn ask<G: Group, E: std::error::Error>(&self, ask: Ask<G>, option: &RPCOption) -> Result<Told, Failure<E>> {
-        self.network.ask(&self.addr, Some(self.target), ask, option.hard_ttl()).await.map_err(|error| failure(&error))
+    async fn ask<G: Group>(&mut self, ask: Ask<G>, option: &RPCOption) -> Result<Told, RPCError<G>> {
+        self.pause().await;
+        let told = self.network.ask(&self.addr, Some(self.target), ask, option.hard_ttl()).await;
+        told.map_err(|error| self.failure(&error))
+    }
+
+    async fn pause(&self) {
+        let left = self.retry_at.since(PlaneClock::now());
+        if !left.is_zero() {
+            tokio::time::sleep(left).await;
+        }
     }
 
     /// Cuts a call off before a membership entry that the target must not have yet. Returns whether it did.
@@ -229,15 +241,34 @@ impl Peer {
         is_cut_off
     }
 
+    /// Fails after `timeout`, so that the library repeats the call with the entries that it has by then.
+    ///
+    /// Its first guess of where the member's log ends is repeated here instead. After a failure, it would begin a binary search.
+    async fn append_within<G: Group>(
+        &mut self,
+        append: AppendEntriesRequest<G>,
+        timeout: Duration,
+    ) -> Result<AppendEntriesResponse, RPCError<G>> {
+        let deadline = PlaneClock::now() + self.network.limit;
+        let is_guess = !self.is_matched && !append.entries.is_empty();
+        loop {
+            match tokio::time::timeout(timeout, self.append(append.clone(), timeout)).await {
+                Ok(result) => return result,
+                Err(_) if is_guess && PlaneClock::now() < deadline => {}
+                Err(elapsed) => return Err(NetworkError::new(&elapsed).into()),
+            }
+        }
+    }
+
     /// Sends entries or a heartbeat. The caller gives up after `timeout`.
     async fn append<G: Group>(
         &mut self,
         mut append: AppendEntriesRequest<G>,
         timeout: Duration,
-    ) -> Result<AppendEntriesResponse<StoreId>, Failure> {
+    ) -> Result<AppendEntriesResponse, RPCError<G>> {
         // The library keeps replicating after this member has stepped down, which would keep the others from voting.
         if self.network.has_stepped_down(append.vote) {
-            return Err(Unreachable::new(&io::Error::other("this member no longer leads")).into());
+            return Err(self.unreachable("this member no longer leads"));
         }
         // The library counts this member's own copy as soon as it is in memory. What is not on disk here is not committed
         // for the others, or they would have applied what is in no log any more if this member lost it.
@@ -252,19 +283,20 @@ impl Peer {
             }
         }
         is_cut_off |= self.withhold_membership(&mut append, wait).await;
-        let entries = append.entries.len() as u64;
+        let mut call = self.network.call(Some(self.target), Ask::Append(append.clone()));
+        while call.len() > CALL_BYTES_MAX && append.entries.len() > 1 {
+            append.entries.truncate(append.entries.len() / 2);
+            call = self.network.call(Some(self.target), Ask::Append(append.clone()));
+            is_cut_off = true;
+        }
         let prev = append.prev_log_id;
-        let range = Range { vote: append.vote, prev, last: append.entries.last().map(|entry| entry.log_id).or(prev) };
+        let range = Range { vote: append.vote, prev, last: append.last_log_id() };
         let news = [range.last, append.leader_commit];
         let now = PlaneClock::now();
-        let repeats = self.acknowledged.filter(|(known, _)| *known == news && entries == 0 && !is_cut_off);
+        let repeats = self.acknowledged.filter(|(known, _)| *known == news && append.entries.is_empty() && !is_cut_off);
         let is_learner = self.network.directory.is_learner(self.target);
         if is_learner && repeats.is_some_and(|(_, at)| now.since(at) < LEARNER_INTERVAL) {
             return Ok(AppendEntriesResponse::Success);
-        }
-        let call = self.network.call(Some(self.target), Ask::<G>::Append(append));
-        if call.len() > CALL_BYTES_MAX && entries > 1 {
-            return Err(RPCError::PayloadTooLarge(PayloadTooLarge::new_entries_hint(entries / 2)));
         }
         let (network, addr) = (self.network.clone(), self.network.directory.addr(self.target, &self.addr));
         // A response would only wake this member. The library learns nothing new from the success, and no read relies on it.
@@ -278,7 +310,7 @@ impl Peer {
         let limit = timeout.max(network.limit);
         let target = self.target;
         let call = async move { network.carry(&addr, Some(target), &call, limit).await };
-        match self.pipeline.send(range, call).await.map_err(|error| failure(&error))? {
+        match self.pipeline.send(range, call).await.map_err(|error| self.failure(&error))? {
             Told::Append(AppendEntriesResponse::Success) if is_cut_off => {
                 Ok(AppendEntriesResponse::PartialSuccess(range.last))
             }
@@ -292,61 +324,100 @@ impl Peer {
     }
 
     /// What an answer to something else means: a member that does not take part.
-    fn refused<E: std::error::Error>(&self, told: Told) -> Failure<E> {
+    fn refused<G: Group>(&mut self, told: Told) -> RPCError<G> {
         let why = match told {
             Told::Refused(why) => why.to_string(),
             other => format!("unexpected response from {}: {other:?}", self.addr),
         };
-        Unreachable::new(&io::Error::other(why)).into()
+        self.unreachable(why)
+    }
+
+    fn failure<G: Group>(&mut self, error: &CarryError) -> RPCError<G> {
+        match error {
+            CarryError::NotSent(..) | CarryError::NotAMember(_) => self.unreachable(error.to_string()),
+            CarryError::NoAnswer(..) => NetworkError::new(error).into(),
+        }
+    }
+
+    /// Returns the error, and delays the next call.
+    fn unreachable<G: Group>(&mut self, why: impl Into<String>) -> RPCError<G> {
+        let pause = if self.network.directory.is_learner(self.target) { LEARNER_INTERVAL } else { UNREACHABLE_PAUSE };
+        self.retry_at = PlaneClock::now() + pause;
+        Unreachable::from_string(why.into()).into()
     }
 }
 
-fn failure<E: std::error::Error>(error: &CarryError) -> Failure<E> {
-    match error {
-        CarryError::NotSent(..) | CarryError::NotAMember(_) => Unreachable::new(error).into(),
-        CarryError::NoAnswer(..) => NetworkError::new(error).into(),
-    }
-}
+impl<G: Group> RaftNetworkV2<G> for Peer {
+    type SnapshotData = Bytes;
 
-impl<G: Group> RaftNetwork<G> for Peer {
     async fn append_entries(
         &mut self,
         append: AppendEntriesRequest<G>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<StoreId>, Failure> {
-        let Some(timeout) = self.network.append_timeout else { return self.append(append, option.hard_ttl()).await };
-        let result = tokio::time::timeout(timeout, self.append(append, timeout)).await;
-        result.map_err(|elapsed| NetworkError::new(&elapsed))?
+    ) -> Result<AppendResult<G>, RPCError<G>> {
+        self.pause().await;
+        let (prev, last) = (append.prev_log_id, append.last_log_id());
+        let response = match self.network.append_timeout {
+            Some(timeout) => self.append_within(append, timeout).await?,
+            None => self.append(append, option.hard_ttl()).await?,
+        };
+        self.is_matched = !matches!(response, AppendEntriesResponse::Conflict(_));
+        match (response, prev) {
+            (AppendEntriesResponse::Success, _) => Ok(Ok(last)),
+            (AppendEntriesResponse::PartialSuccess(upto), _) => Ok(Ok(upto)),
+            (AppendEntriesResponse::HigherVote(vote), _) => Ok(Err(AppendError::HigherVote(vote))),
+            (AppendEntriesResponse::Conflict(ids), Some(log_id)) => {
+                Ok(Err(AppendError::Conflict { log_id, hint: Some(ConflictHint::new(ids)) }))
+            }
+            (conflict @ AppendEntriesResponse::Conflict(_), None) => Err(self.refused(Told::Append(conflict))),
+        }
     }
 
-    async fn install_snapshot(
+    async fn full_snapshot(
         &mut self,
-        part: InstallSnapshotRequest<G>,
+        vote: Vote,
+        snapshot: Snapshot,
+        cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         option: RPCOption,
-    ) -> Result<InstallSnapshotResponse<StoreId>, Failure<InstallSnapshotError>> {
-        match self.ask(Ask::<G>::Snapshot(part), &option).await? {
-            Told::Snapshot(response) => Ok(response),
-            Told::Mismatch(mismatch) => {
-                let error = RaftError::APIError(InstallSnapshotError::SnapshotMismatch(mismatch));
-                Err(RPCError::RemoteError(RemoteError::new(self.target, error)))
+    ) -> Result<SnapshotResponse<G>, StreamingError<G>> {
+        let send = async {
+            for part in transfer::split(vote, snapshot) {
+                match self.ask(Ask::<G>::Snapshot(part), &option).await? {
+                    Told::Snapshot(theirs) if theirs == vote => {}
+                    Told::Snapshot(later) if later > vote => return Ok(SnapshotResponse::new(later)),
+                    other => return Err(self.refused(other).into()),
+                }
+            }
+            Ok(SnapshotResponse::new(vote))
+        };
+        tokio::select! {
+            biased;
+            closed = cancel => Err(closed.into()),
+            result = send => result,
+        }
+    }
+
+    async fn vote(
+        &mut self,
+        request: raft::VoteRequest<G>,
+        option: RPCOption,
+    ) -> Result<raft::VoteResponse<G>, RPCError<G>> {
+        let request = VoteRequest { vote: request.vote, last_log_id: request.last_log_id };
+        let told = match self.network.grants.get(self.target, &request) {
+            Some(response) => Told::Vote(response),
+            None => self.ask(Ask::<G>::Vote(request), &option).await?,
+        };
+        match told {
+            Told::Vote(VoteResponse { vote, vote_granted, last_log_id }) => {
+                Ok(raft::VoteResponse { vote, vote_granted, last_log_id })
             }
             other => Err(self.refused(other)),
         }
     }
 
-    async fn vote(&mut self, vote: VoteRequest<StoreId>, option: RPCOption) -> Result<VoteResponse<StoreId>, Failure> {
-        if let Some(response) = self.network.grants.get(self.target, &vote) {
-            return Ok(response);
-        }
-        match self.ask(Ask::<G>::Vote(vote), &option).await? {
-            Told::Vote(response) => Ok(response),
-            other => Err(self.refused(other)),
-        }
-    }
-
-    fn backoff(&self) -> Backoff {
-        let (directory, target) = (self.network.directory.clone(), self.target);
-        let pause = move || if directory.is_learner(target) { LEARNER_INTERVAL } else { UNREACHABLE_PAUSE };
-        Backoff::new(std::iter::repeat_with(pause))
+    /// Returns no delay, because the calls pause by themselves. The library would not pause heartbeats. It would pause entries
+    /// after timeouts and partial acks, which are normal with a long round trip or a slow disk.
+    fn backoff(&self) -> Option<Backoff> {
+        Some(Backoff::new(std::iter::repeat(Duration::ZERO)))
     }
 }

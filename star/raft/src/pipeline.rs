@@ -1,15 +1,14 @@
-//! `AppendEntries` calls to one member that stay in flight after `openraft` has timed them out.
+//! `AppendEntries` calls to one member that stay in flight after they have timed out.
 //!
-//! The library waits one heartbeat interval for a response, and then sends the same entries again. Over a longer round trip it
-//! would never see an acknowledgement. Here a late response answers the call that is then current.
+//! The leader waits briefly for a response, and then sends the same entries again. Over a longer round trip it would never see an
+//! acknowledgement. Here a late response answers the call that is then current.
 
-use openraft::raft::AppendEntriesResponse;
 use star_control::embedded::CarryError;
 use star_core::network::Cause;
 use tokio::task::JoinSet;
 
 use crate::{
-    rpc::Told,
+    rpc::{AppendEntriesResponse, Told},
     types::{LogId, Vote},
 };
 
@@ -42,20 +41,19 @@ impl Pipeline {
         let number = self.sent;
         self.in_flight.spawn(async move { Completed { number, range, response: call.await } });
         while let Some(joined) = self.in_flight.join_next().await {
-            let response =
-                match joined {
-                    Ok(Completed { number: of, response, .. }) if of == number => response,
-                    Ok(Completed {
-                        number: of, response: Ok(Told::Append(AppendEntriesResponse::Conflict)), ..
-                    }) if of <= self.answered => continue,
-                    Ok(Completed { range: earlier, response: Ok(Told::Append(late)), .. }) => {
-                        match translate(earlier, late, range) {
-                            Some(response) => Ok(Told::Append(response)),
-                            None => continue,
-                        }
+            let response = match joined {
+                Ok(Completed { number: of, response, .. }) if of == number => response,
+                Ok(Completed {
+                    number: of, response: Ok(Told::Append(AppendEntriesResponse::Conflict(_))), ..
+                }) if of <= self.answered => continue,
+                Ok(Completed { range: earlier, response: Ok(Told::Append(late)), .. }) => {
+                    match translate(earlier, late, range) {
+                        Some(response) => Ok(Told::Append(response)),
+                        None => continue,
                     }
-                    _ => continue,
-                };
+                }
+                _ => continue,
+            };
             if matches!(response, Ok(Told::Append(_))) {
                 self.answered = number;
             }
@@ -74,7 +72,7 @@ struct Completed {
 }
 
 /// What the response to an earlier call says about the current one, if anything.
-fn translate(earlier: Range, late: AppendEntriesResponse<u64>, current: Range) -> Option<AppendEntriesResponse<u64>> {
+fn translate(earlier: Range, late: AppendEntriesResponse, current: Range) -> Option<AppendEntriesResponse> {
     if earlier.vote != current.vote {
         return None;
     }
@@ -82,7 +80,7 @@ fn translate(earlier: Range, late: AppendEntriesResponse<u64>, current: Range) -
         AppendEntriesResponse::Success => earlier.last,
         AppendEntriesResponse::PartialSuccess(matching) => matching,
         AppendEntriesResponse::HigherVote(_) => return Some(late),
-        AppendEntriesResponse::Conflict => return (earlier.prev == current.prev).then_some(late),
+        AppendEntriesResponse::Conflict(_) => return (earlier.prev == current.prev).then_some(late),
     };
     if matching >= current.last {
         Some(AppendEntriesResponse::Success)

@@ -1,10 +1,6 @@
 //! Disaster recovery: turns the store of one stopped server into a new control plane, of which it is the only voter.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    path::PathBuf,
-    sync::PoisonError,
-};
+use std::{collections::BTreeMap, path::PathBuf, sync::PoisonError};
 
 use star_control::{Versioned, document::CLUSTER_KEY};
 use star_core::{Time, security::KEYS_DOCUMENT};
@@ -13,7 +9,7 @@ use crate::{
     Member, RaftOptions, StartError,
     replica::{Predecessor, Replica},
     store::{self, Identity, Opened},
-    types::{Group as _, LogId, Membership, Reign, Site, SnapshotMeta, StoreId, Types, store_id},
+    types::{Group as _, LogId, Members, Membership, Reign, Site, SnapshotMeta, StoreId, Types, store_id},
 };
 
 /// The control plane according to one server's log. Other servers may have had later entries.
@@ -80,9 +76,9 @@ fn write_successor(
     let ttl_max = replica.ttl_max().max(options.ttl_max);
     let identity = Identity { cluster: options.cluster.clone(), group: random()?, ttl_max };
 
-    let last = Some(LogId::new(Reign::new(1, new), 1));
+    let last = Some(LogId::new(Reign { term: 1, node_id: new }, 1));
     let site = Site { name: options.me.clone(), addr: options.own_addr().to_owned() };
-    let voters = openraft::Membership::new(vec![BTreeSet::from([new])], BTreeMap::from([(new, site)]));
+    let voters = Members::from(BTreeMap::from([(new, site)]));
     let membership = Membership::new(last, voters);
     let content = replica.successor(membership.clone(), predecessor, ttl_max, document);
     let meta = SnapshotMeta { last_log_id: last, last_membership: membership, snapshot_id: format!("recovery-{new}") };

@@ -2,18 +2,13 @@
 
 mod limits;
 
-use openraft::{
-    error::SnapshotMismatch,
-    raft::{
-        AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest, InstallSnapshotResponse, VoteRequest,
-        VoteResponse,
-    },
-};
+use bytes::Bytes;
+use openraft::raft::AppendEntriesRequest;
 use serde::{Deserialize, Serialize};
 use star_core::bounded;
 
-use self::limits::MEMBERS_MAX;
-use crate::types::{Group, StoreId};
+use self::limits::{HINTS_MAX, MEMBERS_MAX};
+use crate::types::{Group, LogId, SnapshotMeta, StoreId, Vote};
 
 /// A call from one member to another.
 #[derive(Debug, Serialize, Deserialize)]
@@ -34,11 +29,11 @@ pub enum Ask<G: Group> {
     /// Asks for the member's [`Presence`].
     Probe,
     /// Raft's `RequestVote`.
-    Vote(VoteRequest<StoreId>),
+    Vote(VoteRequest),
     /// Raft's `AppendEntries`.
     Append(#[serde(deserialize_with = "limits::append")] AppendEntriesRequest<G>),
     /// Raft's `InstallSnapshot`.
-    Snapshot(#[serde(deserialize_with = "limits::snapshot")] InstallSnapshotRequest<G>),
+    Snapshot(#[serde(deserialize_with = "limits::snapshot")] SnapshotPart),
 }
 
 impl<G: Group> Ask<G> {
@@ -50,7 +45,7 @@ impl<G: Group> Ask<G> {
             Self::Append(append) => &append.vote,
             Self::Snapshot(part) => &part.vote,
         };
-        vote.leader_id.voted_for()
+        Some(vote.leader_id.node_id)
     }
 }
 
@@ -60,15 +55,61 @@ pub enum Told {
     /// The response to [`Ask::Probe`].
     Probe(Presence),
     /// The response to [`Ask::Vote`].
-    Vote(VoteResponse<StoreId>),
+    Vote(VoteResponse),
     /// The response to [`Ask::Append`].
-    Append(AppendEntriesResponse<StoreId>),
-    /// The response to [`Ask::Snapshot`].
-    Snapshot(InstallSnapshotResponse<StoreId>),
-    /// The snapshot's parts do not fit together: send it from its beginning.
-    Mismatch(SnapshotMismatch),
+    Append(AppendEntriesResponse),
+    /// The response to [`Ask::Snapshot`]: the member's vote.
+    Snapshot(Vote),
     /// No, and why.
     Refused(Refusal),
+}
+
+/// A candidate's request for a vote.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VoteRequest {
+    /// The term and the candidate.
+    pub vote: Vote,
+    /// The candidate's last entry.
+    pub last_log_id: Option<LogId>,
+}
+
+/// A voter's response to a [`VoteRequest`].
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct VoteResponse {
+    /// The voter's vote after the request.
+    pub vote: Vote,
+    /// Whether that is the requested one.
+    pub vote_granted: bool,
+    /// The voter's last entry.
+    pub last_log_id: Option<LogId>,
+}
+
+/// A member's response to entries or a heartbeat.
+#[derive(Debug, Serialize, Deserialize)]
+pub enum AppendEntriesResponse {
+    /// It has all entries on disk.
+    Success,
+    /// It has them on disk up to this one.
+    PartialSuccess(Option<LogId>),
+    /// It lacks the entry before them. Some ids from the end of its log save the leader a binary search.
+    Conflict(#[serde(deserialize_with = "bounded::list::<_, _, HINTS_MAX>")] Vec<LogId>),
+    /// It has this later vote.
+    HigherVote(Vote),
+}
+
+/// A part of a snapshot that fits a frame.
+#[derive(Debug, Serialize)]
+pub struct SnapshotPart {
+    /// The leader's vote.
+    pub vote: Vote,
+    /// The snapshot that this is a part of.
+    pub meta: SnapshotMeta,
+    /// The position of `data` in the snapshot.
+    pub offset: u64,
+    /// The bytes.
+    pub data: Bytes,
+    /// Whether this is the last part.
+    pub done: bool,
 }
 
 /// Why a member refuses a call.

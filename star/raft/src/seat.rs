@@ -10,19 +10,17 @@ use std::{
     time::Duration,
 };
 
-use openraft::{
-    error::{InstallSnapshotError, RaftError},
-    raft::AppendEntriesResponse,
-};
+use openraft::{async_runtime::WatchReceiver as _, raft::AppendError};
 use star_core::message::from_postcard;
 use tokio::time::timeout;
 
 use crate::{
     leadership::is_quorum,
     links::Links,
-    rpc::{Ask, MemberCall, Presence, Refusal, Told},
-    store::{Durable, Log},
-    types::{Group, LogId, Raft, Reign, Site, StoreId, place_of},
+    rpc::{AppendEntriesResponse, Ask, MemberCall, Presence, Refusal, SnapshotPart, Told, VoteRequest, VoteResponse},
+    store::{Durable, Log, sent},
+    transfer::Incoming,
+    types::{Group, LogId, Raft, Reign, Site, StoreId, Vote, place_of},
 };
 
 /// What is needed to answer other members.
@@ -42,6 +40,8 @@ pub struct Seat<G: Group> {
     pub plane: u64,
     /// Which links are broken on purpose.
     pub links: Links,
+    /// The snapshot that is arriving.
+    pub incoming: Incoming,
 }
 
 impl<G: Group> Seat<G> {
@@ -57,7 +57,7 @@ impl<G: Group> Seat<G> {
     /// Who this member is, and what it knows of the plane.
     pub fn presence(&self) -> Presence {
         let metrics = self.raft.server_metrics();
-        let members = metrics.borrow().membership_config.membership().voter_ids().collect();
+        let members = metrics.borrow_watched().membership_config.membership().voter_ids().collect();
         Presence { store: self.store, is_founded: self.is_founded(), members }
     }
 
@@ -94,21 +94,46 @@ impl<G: Group> Seat<G> {
     pub(crate) async fn execute(&self, ask: Ask<G>) -> Told {
         match ask {
             Ask::Probe => Told::Probe(self.presence()),
-            Ask::Vote(vote) => self.raft.vote(vote).await.map_or_else(refused, Told::Vote),
+            Ask::Vote(vote) => self.vote(vote, None).await,
             Ask::Append(append) => {
                 let (prev, leader) = (append.prev_log_id, append.vote.leader_id);
                 let last = append.entries.last().map(|entry| entry.log_id).or(prev);
                 match self.raft.append_entries(append).await {
-                    Ok(AppendEntriesResponse::Success) => self.holds(leader, prev, last).await,
-                    Ok(response) => Told::Append(response),
+                    Ok(Ok(_)) => self.holds(leader, prev, last).await,
+                    Ok(Err(AppendError::Conflict { hint, .. })) => {
+                        Told::Append(AppendEntriesResponse::Conflict(hint.map(|hint| hint.log_ids).unwrap_or_default()))
+                    }
+                    Ok(Err(AppendError::HigherVote(vote))) => Told::Append(AppendEntriesResponse::HigherVote(vote)),
                     Err(error) => refused(error),
                 }
             }
-            Ask::Snapshot(part) => match self.raft.install_snapshot(part).await {
-                Ok(response) => Told::Snapshot(response),
-                Err(RaftError::APIError(InstallSnapshotError::SnapshotMismatch(mismatch))) => Told::Mismatch(mismatch),
-                Err(error) => refused(error),
-            },
+            Ask::Snapshot(part) => self.receive(part).await,
+        }
+    }
+
+    /// Lets the library decide on a vote, and store it. It ignores its leader's lease if this member's vote is still `waived`.
+    pub(crate) async fn vote(&self, VoteRequest { vote, last_log_id }: VoteRequest, waived: Option<Vote>) -> Told {
+        let request = openraft::raft::VoteRequest { vote, last_log_id, leadership_transfer_from: waived };
+        self.raft.vote(request).await.map_or_else(refused, |it| {
+            Told::Vote(VoteResponse { vote: it.vote, vote_granted: it.vote_granted, last_log_id: it.last_log_id })
+        })
+    }
+
+    /// Takes a part of a snapshot. The response to the last one waits until the snapshot is on disk.
+    async fn receive(&self, part: SnapshotPart) -> Told {
+        let vote = part.vote;
+        // A deposed leader must not interrupt the transfer of its successor.
+        if let Some(own) = self.lock_log().vote.filter(|own| own.leader_id > vote.leader_id) {
+            return Told::Snapshot(own);
+        }
+        match self.incoming.add(part) {
+            Ok(Some(kept)) => self
+                .raft
+                .install_full_snapshot(vote, sent(kept))
+                .await
+                .map_or_else(refused, |it| Told::Snapshot(it.vote)),
+            Ok(None) => Told::Snapshot(vote),
+            Err(error) => refused(error),
         }
     }
 
@@ -186,8 +211,8 @@ mod tests {
     #[test]
     fn only_the_disks_of_voters_count_and_of_both_sets_during_a_change() {
         let is_durable = |on_disk: &[StoreId], voter_sets: &[BTreeSet<StoreId>]| {
-            let matched =
-                (0..6).map(|store| (store, on_disk.contains(&store).then(|| LogId::new(Reign::new(1, 0), 9))));
+            let matched = (0..6)
+                .map(|store| (store, on_disk.contains(&store).then(|| LogId::new(Reign { term: 1, node_id: 0 }, 9))));
             is_on_most_disks(9, None, 0, &matched.collect(), voter_sets)
         };
         let (old, new) = (BTreeSet::from([0, 1, 2]), BTreeSet::from([0, 3, 4]));

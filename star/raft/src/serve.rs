@@ -5,9 +5,12 @@ use std::{
     time::Duration,
 };
 
+use futures_util::TryStreamExt as _;
 use openraft::{
     EntryPayload, ServerState,
-    error::{ClientWriteError, RaftError},
+    async_runtime::WatchReceiver as _,
+    errors::{ClientWriteError, ForwardReason},
+    raft::WriteOption,
 };
 use star_control::{
     Revision, Versioned,
@@ -136,7 +139,7 @@ impl Service {
 
     /// Returns the latest membership in this member's log.
     pub(crate) fn membership(&self) -> Arc<Membership> {
-        Arc::clone(&self.seat.raft.server_metrics().borrow().membership_config)
+        Arc::clone(&self.seat.raft.server_metrics().borrow_watched().membership_config)
     }
 
     pub(crate) fn voters(&self) -> Vec<Member> {
@@ -145,7 +148,8 @@ impl Service {
 
     /// Returns the address of the leader, if that is another member.
     pub(crate) fn leader_addr(&self) -> Option<String> {
-        let leader = self.seat.raft.server_metrics().borrow().current_leader.filter(|it| *it != self.seat.store)?;
+        let leader =
+            self.seat.raft.server_metrics().borrow_watched().current_leader.filter(|it| *it != self.seat.store)?;
         Some(self.network.directory.addr(leader, &self.membership().membership().get_node(&leader)?.addr))
     }
 
@@ -207,9 +211,11 @@ impl Service {
 
     /// Nothing was done yet if this says that another member leads.
     pub(crate) fn leads(&self) -> Result<(), Reply> {
-        let metrics = self.seat.raft.server_metrics().borrow().clone();
-        // The metrics change only when a later vote is on disk.
-        let is_leader = metrics.state == ServerState::Leader && !self.network.has_stepped_down(metrics.vote);
+        let metrics = self.seat.raft.server_metrics().borrow_watched().clone();
+        // The metrics change only when a later vote is on disk, and their vote may change after their state.
+        let is_leader = metrics.state == ServerState::Leader
+            && metrics.vote.committed
+            && !self.network.has_stepped_down(metrics.vote);
         if is_leader && metrics.current_leader == Some(self.seat.store) {
             return Ok(());
         }
@@ -243,28 +249,37 @@ impl Service {
     }
 
     pub(crate) async fn propose(&self, command: Command) -> Reply {
-        let (renewals, proposal) = self.replica.lock().proposals(PlaneClock::now(), command);
-        let bytes = encoded(&proposal);
-        if bytes.len() > CALL_BYTES_MAX - PROPOSAL_MARGIN {
-            let why = format!("a command of {} bytes is too large for the Raft log", bytes.len());
-            return Reply::Answer(Answer::Refused(why));
-        }
-        // The library appends in this order. If it refuses the first, the stamp of the second is of an earlier term, and invalid.
-        if let Some(renewals) = renewals
-            && let Err(error) = self.seat.raft.client_write_ff(renewals).await
-        {
-            return Reply::Unsure(error.to_string());
-        }
-        match self.seat.raft.client_write(proposal).await {
-            Ok(written) => match written.data {
-                Some(answer) => self.once_on_disks(Some(written.log_id), answer).await,
-                None => Reply::Unsure("the command was proposed under another leader".into()),
-            },
-            // It may have been appended already, and then it may still be committed.
-            Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_))) => {
-                Reply::Unsure("the leader changed during the request".into())
+        let mut progress = self.seat.raft.data_metrics();
+        loop {
+            drop(progress.borrow_and_update());
+            let (renewals, proposal) = self.replica.lock().proposals(PlaneClock::now(), command.clone());
+            let bytes = encoded(&proposal).len();
+            if bytes > CALL_BYTES_MAX - PROPOSAL_MARGIN {
+                let why = format!("a command of {bytes} bytes is too large for the Raft log");
+                return Reply::Answer(Answer::Refused(why));
             }
-            Err(error) => Reply::Unsure(error.to_string()),
+            // The library appends all of a batch or nothing, so the proposal never enters the log without the renewals.
+            let batch = renewals.into_iter().chain([proposal]);
+            let write = async {
+                let results = self.seat.raft.client_write_many(batch, WriteOption::default()).await?;
+                results.try_fold(None, async |_, result| Ok(Some(result))).await
+            };
+            match write.await {
+                Ok(Some(Ok(written))) => {
+                    return match written.response {
+                        Some(answer) => self.once_on_disks(Some(written.log_id), answer).await,
+                        None => Reply::Unsure("the command was proposed under another leader".into()),
+                    };
+                }
+                // The library appends nothing until a majority of the current voters has acknowledged this leader.
+                Ok(Some(Err(ClientWriteError::ForwardToLeader(to)))) if to.reason == ForwardReason::LeaseExpired => {
+                    // If the member has stopped, the next write reports that.
+                    let _ = progress.changed().await;
+                }
+                // It may have been appended already, and then it may still be committed.
+                Ok(_) => return Reply::Unsure("the leader changed during the request".into()),
+                Err(error) => return Reply::Unsure(error.to_string()),
+            }
         }
     }
 
@@ -279,7 +294,7 @@ impl Service {
         let mut must_read = wait.is_zero();
         loop {
             changes.mark_unchanged();
-            metrics.mark_unchanged();
+            drop(metrics.borrow_and_update());
             if must_read || self.leads().is_err() || revision(local().as_ref()) != after {
                 let reply = self.in_time(self.command(Command::Get { key: key.clone() })).await;
                 let Reply::Answer(Answer::Document(document)) = &reply else {

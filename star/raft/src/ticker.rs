@@ -7,6 +7,7 @@ use std::{
     time::Duration,
 };
 
+use openraft::async_runtime::WatchReceiver as _;
 use star_control::clock::PlaneClock;
 use star_core::Time;
 use tokio::sync::Notify;
@@ -56,7 +57,7 @@ pub(crate) async fn run(service: Arc<Service>) {
         let membership = service.membership();
         let leads = service.leads().is_ok();
         let has_followers = leads && membership.voter_ids().any(|voter| voter != seat.store);
-        let has_learners = leads && membership.membership().learner_ids().next().is_some();
+        let has_learners = leads && membership.membership().non_write_voter_ids().next().is_some();
         // A round of confirmation replaces a heartbeat, but not two in a row: it lacks the commit index.
         let due = |last: Time| (last.max(last_contact) + interval).min(last + interval * 2);
         let is_due = if has_followers { now >= due(last_heartbeat) } else { has_learners && is_tick };

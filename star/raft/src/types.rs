@@ -1,25 +1,37 @@
 //! What Raft is told about this plane.
 
-use std::{fmt, io::Cursor};
+use std::fmt;
 
-use openraft::{LeaderId, RaftTypeConfig, TokioRuntime};
+use bytes::Bytes;
+use openraft::{
+    EntryPayload, RaftTypeConfig, impls::leader_id_adv::LeaderId, storage::RaftStateMachine,
+    type_config::alias::WatchReceiverOf,
+};
 use serde::{Deserialize, Serialize};
 use star_control::machine::{Answer, Command};
 pub use star_control::voters::Site;
 use star_core::Time;
 
+use crate::store::StateStore;
+
 /// What a group of members replicates: the plane, or the objects of `raft_kv/`. Disk, network and founding are the
 /// same for both.
 pub trait Group:
     RaftTypeConfig<
-        D: Clone + fmt::Debug,
+        D: Clone,
         NodeId = StoreId,
         Node = Site,
-        Entry = openraft::Entry<Self>,
-        SnapshotData = Cursor<Vec<u8>>,
-        AsyncRuntime = TokioRuntime,
+        Term = u64,
+        LeaderId = Reign,
+        Vote = Vote,
+        Membership = Members,
+        Payload = EntryPayload<<Self as RaftTypeConfig>::D, Members>,
+        Entry = Entry<Self>,
     >
 {
+    /// The state machine.
+    type State: RaftStateMachine<Self, SnapshotData = Bytes>;
+
     /// What it is called in messages.
     const NAME: &'static str;
     /// The file in a member's directory.
@@ -31,6 +43,8 @@ pub trait Group:
 }
 
 impl Group for Types {
+    type State = StateStore;
+
     const NAME: &'static str = "control plane";
     const FILE: &'static str = "control.redb";
     const DISK_THREAD: &'static str = "control-disk";
@@ -56,22 +70,24 @@ pub fn place_of(store: StoreId) -> usize {
 }
 
 /// Who leads, and in which term: everything in the log was appended under one reign.
-pub type Reign = LeaderId<StoreId>;
+pub type Reign = LeaderId<u64, StoreId>;
 
 /// The leader and index of a log entry.
-pub type LogId = openraft::LogId<StoreId>;
+pub type LogId = openraft::LogId<Reign>;
 /// A log entry.
-pub type Entry<G = Types> = openraft::Entry<G>;
+pub type Entry<G = Types> = openraft::Entry<Reign, EntryPayload<<G as RaftTypeConfig>::D, Members>>;
 /// A term, and the candidate or leader that a member supports in it.
-pub type Vote = openraft::Vote<StoreId>;
+pub type Vote = openraft::Vote<Reign>;
+/// The group's sets of voters, and the sites of all members.
+pub type Members = openraft::Membership<StoreId, Site>;
 /// The group's members, and the entry that set them.
-pub type Membership = openraft::StoredMembership<StoreId, Site>;
-/// The last entry and the members of a snapshot.
-pub type SnapshotMeta = openraft::SnapshotMeta<StoreId, Site>;
-/// A failure of the store.
-pub type StorageError = openraft::StorageError<StoreId>;
+pub type Membership = openraft::StoredMembership<Reign, Members>;
+/// A snapshot, as the library passes it on.
+pub type Snapshot = openraft::Snapshot<Reign, Members, Bytes>;
 /// A running member.
-pub type Raft<G = Types> = openraft::Raft<G>;
+pub type Raft<G = Types> = openraft::Raft<G, <G as Group>::State>;
+/// A receiver of a running member's metrics.
+pub type Watched<T, G = Types> = WatchReceiverOf<G, T>;
 
 openraft::declare_raft_types!(
     /// The types of this plane.
@@ -80,10 +96,26 @@ openraft::declare_raft_types!(
         R = Option<Answer>,
         NodeId = StoreId,
         Node = Site,
-        Entry = openraft::Entry<Types>,
-        SnapshotData = Cursor<Vec<u8>>,
-        AsyncRuntime = openraft::TokioRuntime,
 );
+
+/// The last entry and the members of a snapshot, as they are stored and sent.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SnapshotMeta {
+    /// The last entry that the snapshot covers.
+    pub last_log_id: Option<LogId>,
+    /// The members as of that entry.
+    pub last_membership: Membership,
+    /// Tells the parts of one snapshot from those of another. Nothing reads the stored one.
+    pub snapshot_id: String,
+}
+
+impl SnapshotMeta {
+    /// Describes the snapshot that ends with this entry.
+    pub fn new(last_log_id: Option<LogId>, last_membership: Membership) -> Self {
+        let id = |last: LogId| format!("T{}-N{}-{}", last.leader_id.term, last.leader_id.node_id, last.index);
+        Self { last_log_id, last_membership, snapshot_id: last_log_id.map_or_else(|| "empty".to_owned(), id) }
+    }
+}
 
 /// What the log holds: a command and when it was proposed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

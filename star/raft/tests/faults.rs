@@ -127,6 +127,23 @@ async fn who_is_cut_off_gets_no_answer_and_the_others_go_on() {
     assert_eq!(revision(&outside, "k").await, 2, "what was asked for in vain came to nothing");
 }
 
+#[tokio::test]
+async fn a_member_catches_up_on_more_entries_than_fit_a_frame() {
+    let mut cluster = Cluster::start(3, Transport::Tcp, patient_times()).await;
+    let plane = cluster.client();
+    let leader = cluster.leader().await;
+    let (away, other) = ((leader + 1) % 3, (leader + 2) % 3);
+    cluster.stop(away);
+    let large = Bytes::from(vec![b'x'; 1 << 20]);
+    for key in ["x", "y", "z"] {
+        set_for_sure(&plane, key, 0, &large).await;
+    }
+    cluster.restart(away).await;
+    // The next write needs the member that was away.
+    cluster.stop(other);
+    count_up(&plane, "next", 0).await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_that_was_away_for_long_gets_a_snapshot() {
     let mut cluster = Cluster::start(3, Transport::Wires, patient_times()).await;

@@ -9,7 +9,6 @@ use std::{
     time::Duration,
 };
 
-use openraft::raft::{VoteRequest, VoteResponse};
 use star_control::{clock::PlaneClock, embedded::CarryError};
 use star_core::Time;
 use tokio::{task::JoinSet, time::timeout};
@@ -18,7 +17,7 @@ use tracing::warn;
 use super::position;
 use crate::{
     leadership::is_quorum,
-    rpc::{Ask, Refusal, Told},
+    rpc::{Ask, Refusal, Told, VoteRequest, VoteResponse},
     serve::Service,
     types::{Membership, StoreId, Types, Vote},
 };
@@ -27,7 +26,7 @@ use crate::{
 const WARN_AFTER: Duration = Duration::from_secs(10);
 const WARN_EVERY: Duration = Duration::from_mins(1);
 
-type Responses = BTreeMap<StoreId, VoteResponse<StoreId>>;
+type Responses = BTreeMap<StoreId, VoteResponse>;
 
 /// The responses to the last request that a majority has granted. Clones share them.
 #[derive(Clone, Debug, Default)]
@@ -35,13 +34,13 @@ pub(crate) struct Grants(Arc<Mutex<Option<Granted>>>);
 
 #[derive(Debug)]
 struct Granted {
-    request: VoteRequest<StoreId>,
+    request: VoteRequest,
     responses: Responses,
 }
 
 impl Grants {
     /// Returns a voter's response to exactly this request. To the library it is a response that took no time.
-    pub(crate) fn get(&self, voter: StoreId, request: &VoteRequest<StoreId>) -> Option<VoteResponse<StoreId>> {
+    pub(crate) fn get(&self, voter: StoreId, request: &VoteRequest) -> Option<VoteResponse> {
         self.lock().as_ref().filter(|granted| granted.request == *request)?.responses.get(&voter).cloned()
     }
 
@@ -51,9 +50,9 @@ impl Grants {
 }
 
 /// Returns the request that the library would send if it started an election now.
-fn next_request(service: &Service) -> VoteRequest<StoreId> {
+fn next_request(service: &Service) -> VoteRequest {
     let (vote, last_log_id) = position(&service.seat);
-    VoteRequest::new(Vote::new(vote.leader_id.term + 1, service.seat.store), last_log_id)
+    VoteRequest { vote: Vote::new(vote.leader_id.term + 1, service.seat.store), last_log_id }
 }
 
 /// Campaigns until this member has won, has voted for another, or gets a heartbeat after `ignores_leader_until`.
@@ -73,14 +72,14 @@ pub(super) async fn run(service: &Service, ignores_leader_until: Time) {
     if let Some(responses) = collect(service, &request, began.max(ignores_leader_until)).await {
         *service.network.grants.lock() = Some(Granted { request, responses });
         // An error means that the member is stopping.
-        let _ = service.seat.raft.trigger().elect().await;
+        let _ = service.seat.raft.trigger().elect(false).await;
         service.election.lock().timer.restart(PlaneClock::now());
     } else {
         service.election.lock().campaign = None;
     }
 }
 
-async fn collect(service: &Service, request: &VoteRequest<StoreId>, since: Time) -> Option<Responses> {
+async fn collect(service: &Service, request: &VoteRequest, since: Time) -> Option<Responses> {
     let Service { network, seat, options, .. } = service;
     let mut responses = Responses::new();
     let mut calls = JoinSet::new();
@@ -138,7 +137,7 @@ async fn collect(service: &Service, request: &VoteRequest<StoreId>, since: Time)
     }
 }
 
-fn describe_refusal(request: &VoteRequest<StoreId>, result: &Result<Told, CarryError>) -> String {
+fn describe_refusal(request: &VoteRequest, result: &Result<Told, CarryError>) -> String {
     match result {
         Ok(Told::Vote(response)) if response.last_log_id > request.last_log_id => "has a longer log".to_owned(),
         Ok(Told::Refused(Refusal::OtherStore)) => {
@@ -164,10 +163,14 @@ fn describe_missing(
     missing.filter_map(describe).collect::<Vec<_>>().join("; ")
 }
 
-/// Makes this member a follower in `term`, and returns whether it is one now.
+/// Makes this member a follower in `term`, unless it has a working leader. Returns whether it did.
 ///
 /// It votes for the lowest id, which no member has. Every real candidate of that term supersedes it.
 pub(super) async fn enter_term(service: &Service, term: u64) -> bool {
-    let request = VoteRequest::new(Vote::new(term, 0), position(&service.seat).1);
-    service.seat.raft.vote(request).await.is_ok_and(|response| response.vote_granted)
+    if service.election.lock().timer.has_leader(PlaneClock::now()) {
+        return false;
+    }
+    let (own, last_log_id) = position(&service.seat);
+    let told = service.seat.vote(VoteRequest { vote: Vote::new(term, 0), last_log_id }, Some(own)).await;
+    matches!(told, Told::Vote(response) if response.vote_granted)
 }

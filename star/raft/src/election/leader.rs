@@ -2,12 +2,13 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
+use openraft::async_runtime::WatchReceiver as _;
 use star_control::clock::PlaneClock;
 use star_core::{Time, planted::is_planted};
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
-use super::{ABSTAIN_TIMEOUTS, campaign::enter_term, is_sick, position, set_library_timer, sickness::Lapses};
+use super::{ABSTAIN_TIMEOUTS, campaign::enter_term, is_sick, position, sickness::Lapses};
 use crate::{
     leadership::is_quorum,
     life::STOP_LIMIT,
@@ -41,7 +42,6 @@ pub(super) async fn supervise(service: &Service) {
         let silence = SILENCE_MIN.max(service.options.ttl_max / 3).max(service.options.times.election_max * 4)
             + contacts.delay(now).min(service.network.limit) * 2;
         let has_new_members = std::mem::replace(&mut membership, service.membership()) != membership;
-        set_library_timer(service);
         if let Some(why) = reason_to_resign(service, &membership, now, silence) {
             warn!("this server gives up the control plane's leadership, because {why}");
             service.election.lock().may_resign_at = now + RESIGN_EVERY;
@@ -132,7 +132,7 @@ async fn step_down(service: &Service) -> bool {
 /// refuse its vote to any other.
 fn successors(service: &Service, responded_within: Duration) -> Vec<String> {
     let Service { network, seat, .. } = service;
-    let progress = seat.raft.data_metrics().borrow().clone();
+    let progress = seat.raft.data_metrics().borrow_watched().clone();
     let matched = progress.replication.unwrap_or_default();
     let responsive = network.contacts.acked_since(PlaneClock::now() - responded_within);
     let membership = service.membership();
@@ -172,7 +172,7 @@ pub(crate) async fn hand_over(service: &Service) {
             if exchange(&*carrier, &addr, &Request::Campaign, limit).await == Ok(Some(true)) {
                 // The successor may need this member's vote.
                 let mut metrics = service.seat.raft.server_metrics();
-                let _ = metrics.wait_for(|it| it.current_leader.is_some_and(|leader| leader != it.id)).await;
+                let _ = metrics.wait_until(|it| it.current_leader.is_some_and(|leader| leader != it.id)).await;
                 return;
             }
         }

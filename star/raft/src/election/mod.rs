@@ -1,5 +1,5 @@
-//! Decides when this member campaigns, grants a vote, or gives up the leadership. The library's own timers are fixed at its start, and
-//! it has neither a pre-vote nor a transfer of the leadership. None of this affects safety: the library still judges every vote.
+//! Decides when this member campaigns, grants a vote, or gives up the leadership. The library's own timeouts are fixed at its
+//! start. None of this affects safety: the library still judges every vote, and no read relies on its leader's lease.
 
 mod campaign;
 mod leader;
@@ -12,10 +12,7 @@ use std::{
     time::Duration,
 };
 
-use openraft::{
-    ServerState,
-    raft::{VoteRequest, VoteResponse},
-};
+use openraft::{ServerState, async_runtime::WatchReceiver as _};
 use star_control::{clock::PlaneClock, document::CLUSTER_KEY};
 use star_core::{Incarnation, Time};
 use tokio::{sync::Notify, time::sleep};
@@ -27,7 +24,7 @@ use self::{
 };
 use crate::{
     options::RaftOptions,
-    rpc::{Ask, Told},
+    rpc::{Ask, Told, VoteRequest, VoteResponse},
     seat::Seat,
     serve::Service,
     ticker::TICK,
@@ -49,7 +46,7 @@ pub(crate) struct Election {
 struct State {
     timer: Timer,
     /// The request of a campaign that has just begun, and until when lower ones are rejected for it.
-    campaign: Option<(VoteRequest<StoreId>, Time)>,
+    campaign: Option<(VoteRequest, Time)>,
     /// The highest term of a candidate with a shorter log, since the last heartbeat.
     refused_term: u64,
     is_stopping: bool,
@@ -101,7 +98,7 @@ impl Election {
 /// Returns this member's vote and its last entry.
 fn position(seat: &Seat<Types>) -> (Vote, Option<LogId>) {
     let log = seat.lock_log();
-    (log.vote.unwrap_or_default(), log.last())
+    (log.vote.unwrap_or(Vote::new(0, 0)), log.last())
 }
 
 /// Returns whether this member's server hangs, is demoted or is reported. It also updates what is known about the others.
@@ -128,8 +125,7 @@ pub(crate) async fn run(service: &Service) -> Infallible {
     loop {
         let now = PlaneClock::now();
         let voters: Vec<StoreId> = service.membership().voter_ids().collect();
-        let state = seat.raft.server_metrics().borrow().state;
-        set_library_timer(service);
+        let state = seat.raft.server_metrics().borrow_watched().state;
         leave_stale_leadership(service).await;
         if service.leads().is_ok() {
             leader::supervise(service).await;
@@ -137,12 +133,12 @@ pub(crate) async fn run(service: &Service) -> Infallible {
             continue;
         }
         let own = position(seat).0.leader_id;
-        let is_synced = seat.durable.held().vote.unwrap_or_default().leader_id == own;
+        let is_synced = seat.durable.held().vote.unwrap_or(Vote::new(0, 0)).leader_id == own;
         if voters.len() < 2 || !voters.contains(&seat.store) {
             election.lock().timer.reset(now);
             if voters == [seat.store] && is_synced && state == ServerState::Follower {
-                // The library's timer would take seconds. An error means that the member is stopping.
-                let _ = seat.raft.trigger().elect().await;
+                // An error means that the member is stopping.
+                let _ = seat.raft.trigger().elect(false).await;
             }
             ticker.tick().await;
             continue;
@@ -178,18 +174,13 @@ pub(crate) async fn run(service: &Service) -> Infallible {
     }
 }
 
-/// Lets the library start elections only for a sole voter, which it elects without any timeout.
-fn set_library_timer(service: &Service) {
-    service.seat.raft.runtime_config().elect(service.membership().voter_ids().eq([service.seat.store]));
-}
-
 /// Makes a leader a follower if a voter has shown it a later vote for itself, which it had collected in a second campaign.
 ///
 /// The library does not expect such a vote. It then neither leads nor starts another election.
 async fn leave_stale_leadership(service: &Service) {
-    let metrics = service.seat.raft.server_metrics().borrow().clone();
-    if metrics.state == ServerState::Leader && !metrics.vote.committed {
-        campaign::enter_term(service, metrics.vote.leader_id.term + 1).await;
+    let metrics = service.seat.raft.server_metrics().borrow_watched().clone();
+    if metrics.state == ServerState::Leader && metrics.current_leader.is_none() {
+        campaign::enter_term(service, position(&service.seat).0.leader_id.term + 1).await;
     }
 }
 
@@ -220,7 +211,11 @@ pub(crate) async fn respond(service: &Service, call: &[u8]) -> Told {
         state.refused_term = 0;
         service.ticker.on_heartbeat(began);
     }
-    let told = service.seat.execute(ask).await;
+    let told = match ask {
+        // `rejects` has protected a working leader.
+        Ask::Vote(request) => service.seat.vote(request, Some(vote)).await,
+        ask => service.seat.execute(ask).await,
+    };
     if matches!(told, Told::Vote(_)) {
         // The candidate's disk may need as long as this one.
         let now = PlaneClock::now();
@@ -230,7 +225,7 @@ pub(crate) async fn respond(service: &Service, call: &[u8]) -> Told {
 }
 
 /// Returns whether a vote would depose a working leader, or compete with this member's own campaign.
-fn rejects(service: &Service, request: &VoteRequest<StoreId>, now: Time) -> bool {
+fn rejects(service: &Service, request: &VoteRequest, now: Time) -> bool {
     let state = service.election.lock();
     let is_outranked = state.campaign.as_ref().is_some_and(|(own, until)| {
         now < *until && request.vote.leader_id < own.vote.leader_id && request.last_log_id <= own.last_log_id

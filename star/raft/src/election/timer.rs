@@ -41,7 +41,7 @@ pub(super) struct Timer {
 impl Timer {
     pub(super) fn new(now: Time, options: &RaftOptions, store: StoreId, vote: Reign) -> Self {
         Self {
-            // The library grants no vote within one of its timeouts after a heartbeat.
+            // A voter grants no vote within half of this after a heartbeat.
             base: options.election_timeouts(store).0 * 2,
             extra_max: (options.ttl_max / 3).saturating_sub(options.times.election_max * 2),
             heartbeat_interval: options.times.heartbeat_interval(),

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use openraft::ChangeMembers;
+use openraft::{ChangeMembers, EntryPayload, async_runtime::WatchReceiver as _};
 use star_control::{
     ClusterState, Revision,
     clock::PlaneClock,
@@ -17,7 +17,7 @@ use super::{directory::LIVE_FOR, discovery};
 use crate::{
     election,
     serve::Service,
-    types::{Reign, Site, StoreId},
+    types::{Members, Reign, Site, StoreId},
 };
 
 /// How many entries a member may lack, and still count as caught up.
@@ -50,7 +50,7 @@ pub(crate) async fn run(service: &Service) -> std::convert::Infallible {
             );
         }
         directory.record(&discovery::announcement(service));
-        directory.set_learners(service.membership().membership().learner_ids().collect());
+        directory.set_learners(service.membership().membership().non_write_voter_ids().collect());
         let mut facts = facts(service, since);
         facts.cluster = document.1.take();
         // Without a readable document, the standing of the servers is unknown.
@@ -81,7 +81,7 @@ pub(crate) async fn run(service: &Service) -> std::convert::Infallible {
 /// Returns this member's term, if it leads and has applied all entries of earlier leaders.
 fn established_reign(service: &Service) -> Option<Reign> {
     service.leads().ok()?;
-    let reign = service.seat.raft.server_metrics().borrow().vote.leader_id;
+    let reign = service.seat.raft.server_metrics().borrow_watched().vote.leader_id;
     (service.replica.lock().applied()?.leader_id == reign).then_some(reign)
 }
 
@@ -89,7 +89,7 @@ fn facts(service: &Service, leads_since: Time) -> Facts {
     let now = PlaneClock::now();
     let me = service.seat.store;
     let membership = service.membership();
-    let progress = service.seat.raft.data_metrics().borrow().clone();
+    let progress = service.seat.raft.data_metrics().borrow_watched().clone();
     let last = progress.last_log.map_or(0, |last| last.index);
     let matched = |store: StoreId| progress.replication.as_ref()?.get(&store).copied().flatten();
     let running = service.network.directory.live().into_iter().map(|(store, live)| {
@@ -124,6 +124,13 @@ async fn apply(service: &Service, facts: &Facts, change: Change) {
         }
         Change::SetVoters(voters) => {
             let done = format!("the control plane's voters are now {}", names(&voters));
+            // The library would skip joint consensus where the old and new majorities intersect.
+            if let [old] = &facts.voter_sets[..]
+                && let Ok(joint) = Members::new(vec![old.clone(), voters.clone()], facts.members.clone())
+                && let Err(error) = service.seat.raft.append_membership(joint, EntryPayload::Blank, []).await
+            {
+                return debug!(%error, "a membership change did not begin; the leader will try again");
+            }
             (ChangeMembers::ReplaceAllVoters(voters), done)
         }
         Change::RemoveLearners(stores) => {

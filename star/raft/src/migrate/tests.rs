@@ -155,7 +155,7 @@ fn every_command_keeps_its_encoding() {
         (Command::Extend { ttl_max: ttl, leases: vec![(name(), holder, Time(9))] }, "0601020101610709"),
     ];
     for (command, expected) in commands {
-        let proposal = Proposal { stamp: Stamp { reign: Some(Reign::new(4, 5)), at: Time(6) }, command };
+        let proposal = Proposal { stamp: Stamp { reign: Some(Reign { term: 4, node_id: 5 }), at: Time(6) }, command };
         assert_eq!(hex(&encoded(&proposal)), format!("01040506{expected}"));
     }
 }
@@ -179,7 +179,10 @@ fn a_journal_counts_only_for_the_log_that_it_follows() {
     let mut old = Records::of_release("0.1.1");
     assert!(old.migrated().log.len() > old.log.len() + 1);
     let index = old.log.keys().last().unwrap() + 1;
-    let blank: Entry = Entry { log_id: LogId::new(Reign::new(9, 9), index), payload: openraft::EntryPayload::Blank };
+    let blank: Entry = openraft::Entry {
+        log_id: LogId::new(Reign { term: 9, node_id: 9 }, index),
+        payload: openraft::EntryPayload::Blank,
+    };
     old.log.insert(index, encoded(&blank));
     assert!(old.migrated().log == old.log);
 }

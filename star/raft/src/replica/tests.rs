@@ -1,4 +1,4 @@
-use openraft::{EntryPayload, LeaderId, LogId};
+use openraft::{EntryPayload, LogId};
 use proptest::prelude::*;
 use star_core::message::to_postcard;
 
@@ -121,9 +121,9 @@ impl World {
         Time(Self::OFFSETS[member] + self.now)
     }
 
-    fn append(&mut self, payload: EntryPayload<crate::types::Types>, stamped: Option<u64>) {
-        let reign = LeaderId::new(self.term, self.leader as u64);
-        self.log.push(Entry { log_id: LogId::new(reign, self.log.len() as u64), payload });
+    fn append(&mut self, payload: EntryPayload<Proposal, crate::types::Members>, stamped: Option<u64>) {
+        let reign = Reign { term: self.term, node_id: self.leader as u64 };
+        self.log.push(openraft::Entry { log_id: LogId::new(reign, self.log.len() as u64), payload });
         let stamp = match &self.log[self.log.len() - 1].payload {
             EntryPayload::Normal(proposal) => proposal.stamp.reign,
             _ => None,
@@ -175,12 +175,12 @@ const OTHER: u64 = 99;
 
 fn entry(index: u64, stamp: Stamp, command: Command) -> Entry {
     let payload = EntryPayload::Normal(Proposal { stamp, command });
-    Entry { log_id: LogId::new(LeaderId::new(1, ME), index), payload }
+    openraft::Entry { log_id: LogId::new(Reign { term: 1, node_id: ME }, index), payload }
 }
 
 /// A reading that counts in all entries of [`entry`].
 fn reading(at: Time) -> Stamp {
-    Stamp { reign: Some(LeaderId::new(1, ME)), at }
+    Stamp { reign: Some(Reign { term: 1, node_id: ME }), at }
 }
 
 fn acquire(name: &str, ttl_ms: u64) -> Command {
@@ -246,7 +246,7 @@ fn what_was_restored_has_the_same_time_and_answers() {
 fn the_time_between_two_leaders_is_not_lost() {
     let mut replica = Replica::new(OTHER, Duration::from_secs(1), at(0));
     replica.apply(at(7), entry(1, reading(at(1000)), acquire("a", 600)));
-    let blank = Entry { log_id: LogId::new(LeaderId::new(2, 2), 2), payload: EntryPayload::Blank };
+    let blank = openraft::Entry { log_id: LogId::new(Reign { term: 2, node_id: 2 }, 2), payload: EntryPayload::Blank };
     replica.apply(at(307), blank);
     assert_eq!(replica.stamp(at(307)).at, at(1300), "its own clock ran on meanwhile");
 }
@@ -262,7 +262,7 @@ fn a_lease_that_was_asked_for_under_an_earlier_leader_is_not_given() {
     .into_iter()
     .enumerate()
     {
-        let stamp = Stamp { reign: Some(LeaderId::new(0, 9)), at: at(500) };
+        let stamp = Stamp { reign: Some(Reign { term: 0, node_id: 9 }), at: at(500) };
         assert_eq!(replica.apply(at(500), entry(2 + index as u64, stamp, command)), None);
     }
     let Some(Answer::Leases(leases)) = replica.read(at(500), Command::Leases) else { panic!("leases") };

@@ -2,19 +2,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use openraft::{
-    EntryPayload,
-    raft::{AppendEntriesRequest, InstallSnapshotRequest},
-};
-use serde::{Deserialize, Deserializer};
+use openraft::{EntryPayload, raft::AppendEntriesRequest};
+use serde::{Deserialize, Deserializer, de::Error};
 use star_core::bounded;
 
-use crate::types::{Entry, Group, LogId, Membership, Site, SnapshotMeta, StoreId, Vote};
+use super::SnapshotPart;
+use crate::types::{self, Entry, Group, LogId, Membership, Site, SnapshotMeta, StoreId, Vote};
 
 /// The library's default of `max_payload_entries`. No group may set more.
 const ENTRIES_MAX: usize = 300;
 /// A cluster has at most 64 servers.
 pub(super) const MEMBERS_MAX: usize = 1024;
+/// The library describes a conflicting log by at most 8 ids.
+pub(super) const HINTS_MAX: usize = 64;
 /// A joint configuration has two sets of voters.
 const SETS_MAX: usize = 8;
 
@@ -30,10 +30,11 @@ struct Members {
     sites: Vec<(StoreId, Site)>,
 }
 
-impl From<Members> for openraft::Membership<StoreId, Site> {
-    fn from(Members { sets, sites }: Members) -> Self {
-        let sets = sets.into_iter().map(|voters| BTreeSet::from_iter(voters.0));
-        Self::new(sets.collect(), BTreeMap::from_iter(sites))
+impl Members {
+    /// Fails if a voter has no site.
+    fn checked<E: Error>(self) -> Result<types::Members, E> {
+        let sets = self.sets.into_iter().map(|voters| BTreeSet::from_iter(voters.0));
+        types::Members::new(sets.collect(), BTreeMap::from_iter(self.sites)).map_err(E::custom)
     }
 }
 
@@ -54,17 +55,17 @@ pub(super) fn append<'de, D: Deserializer<'de>, G: Group>(input: D) -> Result<Ap
         let payload = match payload {
             Payload::Blank => EntryPayload::Blank,
             Payload::Normal(data) => EntryPayload::Normal(data),
-            Payload::Membership(members) => EntryPayload::Membership(members.into()),
+            Payload::Membership(members) => EntryPayload::Membership(members.checked()?),
         };
-        Entry::<G> { log_id, payload }
+        Ok(Entry::<G> { log_id, payload })
     });
-    Ok(AppendEntriesRequest { vote, prev_log_id, entries: entries.collect(), leader_commit })
+    Ok(AppendEntriesRequest { vote, prev_log_id, entries: entries.collect::<Result<_, D::Error>>()?, leader_commit })
 }
 
-pub(super) fn snapshot<'de, D: Deserializer<'de>, G: Group>(input: D) -> Result<InstallSnapshotRequest<G>, D::Error> {
+pub(super) fn snapshot<'de, D: Deserializer<'de>>(input: D) -> Result<SnapshotPart, D::Error> {
     let (vote, last_log_id, (members_log_id, members), snapshot_id, offset, data, done) =
-        <(Vote, _, (_, Members), _, _, _, _)>::deserialize(input)?;
-    let last_membership = Membership::new(members_log_id, members.into());
+        <(Vote, _, (_, Members), _, _, Vec<u8>, _)>::deserialize(input)?;
+    let last_membership = Membership::new(members_log_id, members.checked()?);
     let meta = SnapshotMeta { last_log_id, last_membership, snapshot_id };
-    Ok(InstallSnapshotRequest { vote, meta, offset, data, done })
+    Ok(SnapshotPart { vote, meta, offset, data: data.into(), done })
 }

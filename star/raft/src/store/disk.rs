@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use openraft::storage::LogFlushed;
+use openraft::storage::IOFlushed;
 use redb::{Database, ReadableDatabase, ReadableTable, WriteTransaction};
 use star_control::clock::PlaneClock;
 use tokio::sync::{
@@ -63,7 +63,7 @@ impl Purges {
 
 /// Who wants to know that a change is on disk.
 enum Waiter<G: Group> {
-    Log(LogFlushed<G>),
+    Log(IOFlushed<G>),
     Call(oneshot::Sender<Result<(), io::Error>>),
     /// Nobody, or whoever looks at [`super::Durable`].
     None,
@@ -118,7 +118,7 @@ impl<G: Group> Disk<G> {
     }
 
     /// Appends entries; `flushed`, if it is there, hears when they are on disk.
-    pub fn append(&self, entries: Change, flushed: Option<LogFlushed<G>>) {
+    pub fn append(&self, entries: Change, flushed: Option<IOFlushed<G>>) {
         let waiter = flushed.map_or(Waiter::None, Waiter::Log);
         if let Err(unsent) = self.changes.send((entries, waiter)) {
             unsent.0.1.tell(Err("the disk thread has stopped"));
@@ -136,7 +136,7 @@ impl<G: Group> Waiter<G> {
     fn tell(self, outcome: Result<(), &str>) {
         let outcome = outcome.map_err(|why| io::Error::other(why.to_owned()));
         match self {
-            Self::Log(flushed) => flushed.log_io_completed(outcome),
+            Self::Log(flushed) => flushed.io_completed(outcome),
             // Whoever does not wait any more is not told.
             Self::Call(done) => drop(done.send(outcome)),
             Self::None => {}

@@ -133,12 +133,11 @@ impl Tail {
 
 #[cfg(test)]
 mod tests {
-    use openraft::LeaderId;
-
     use super::*;
+    use crate::types::Reign;
 
     fn id(term: u64, index: u64) -> LogId {
-        LogId::new(LeaderId::new(term, 7), index)
+        LogId::new(Reign { term, node_id: 7 }, index)
     }
 
     fn held(last: Option<LogId>) -> Held {

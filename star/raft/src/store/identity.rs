@@ -19,7 +19,7 @@ use super::{
 use crate::{
     migrate,
     options::{Member, RaftOptions, StartError},
-    types::{Group as _, Site, StoreId, Types, Vote},
+    types::{Group as _, LogId, Reign, Site, StoreId, Types, Vote},
 };
 
 /// What all members of a plane have in common, from its bootstrap on.
@@ -123,7 +123,7 @@ pub(crate) fn replace_by_snapshot(
     identity: &Identity,
     snapshot: &Kept,
 ) -> Result<(), StartError> {
-    let last = snapshot.0.last_log_id.unwrap_or_default();
+    let last = snapshot.0.last_log_id.unwrap_or(LogId::new(Reign { term: 0, node_id: 0 }, 0));
     let mut facts = identity_facts(identity);
     facts.extend([
         store_fact(new),

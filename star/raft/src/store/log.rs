@@ -3,20 +3,21 @@
 use std::{
     collections::BTreeMap,
     fmt::Debug,
+    io,
     ops::RangeBounds,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
 use openraft::{
-    LogState, OptionalSend, RaftLogReader, StorageIOError,
-    storage::{LogFlushed, RaftLogStorage},
+    LogState, OptionalSend, RaftLogReader,
+    storage::{IOFlushed, RaftLogStorage},
 };
 
 use super::{
     disk::{Change, Disk},
     encoded,
 };
-use crate::types::{Entry, Group, LogId, StorageError, Types, Vote};
+use crate::types::{Entry, Group, LogId, Types, Vote};
 
 /// What is on disk, or on its way there.
 #[derive(Debug)]
@@ -61,17 +62,17 @@ impl<G: Group> LogStore<G> {
     }
 
     /// Makes a change that need not be on disk before anything else goes on: what comes later on disk comes after it.
-    async fn change(&self, change: Change) -> Result<(), StorageError> {
+    async fn change(&self, change: Change) -> io::Result<()> {
         if G::GOES_AHEAD {
             self.disk.hand_on(change);
             return Ok(());
         }
-        self.disk.make(change).await.map_err(|error| StorageIOError::write_logs(&error).into())
+        self.disk.make(change).await
     }
 
     /// After a failed write nobody knows what is on disk, so the member must end.
-    fn check(&self) -> std::io::Result<()> {
-        self.disk.durable().failed().map_or(Ok(()), |why| Err(std::io::Error::other(why.to_string())))
+    fn check(&self) -> io::Result<()> {
+        self.disk.durable().failed().map_or(Ok(()), |why| Err(io::Error::other(why.to_string())))
     }
 
     /// What is in memory, for a look at it.
@@ -88,15 +89,19 @@ impl<G: Group> RaftLogReader<G> for LogStore<G> {
     async fn try_get_log_entries<R: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: R,
-    ) -> Result<Vec<Entry<G>>, StorageError> {
+    ) -> io::Result<Vec<Entry<G>>> {
         Ok(self.log().entries.range(range).map(|(_, entry)| entry.clone()).collect())
+    }
+
+    async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
+        Ok(self.log().vote)
     }
 }
 
 impl<G: Group> RaftLogStorage<G> for LogStore<G> {
     type LogReader = Self;
 
-    async fn get_log_state(&mut self) -> Result<LogState<G>, StorageError> {
+    async fn get_log_state(&mut self) -> io::Result<LogState<G>> {
         let log = self.log();
         Ok(LogState { last_purged_log_id: log.purged, last_log_id: log.last() })
     }
@@ -105,27 +110,23 @@ impl<G: Group> RaftLogStorage<G> for LogStore<G> {
         self.clone()
     }
 
-    async fn save_vote(&mut self, vote: &Vote) -> Result<(), StorageError> {
+    async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         let known = self.log().vote.replace(*vote);
         // That the one it voted for leads now binds it to nothing new: it need not wait for the disk to know that again.
         if G::GOES_AHEAD && known.is_some_and(|known| known.leader_id == vote.leader_id) {
-            self.check().map_err(|error| StorageIOError::write_vote(&error))?;
+            self.check()?;
             self.disk.hand_on(Change::Vote(*vote));
             return Ok(());
         }
-        self.disk.make(Change::Vote(*vote)).await.map_err(|error| StorageIOError::write_vote(&error).into())
+        self.disk.make(Change::Vote(*vote)).await
     }
 
-    async fn read_vote(&mut self) -> Result<Option<Vote>, StorageError> {
-        Ok(self.log().vote)
-    }
-
-    async fn append<I>(&mut self, entries: I, flushed: LogFlushed<G>) -> Result<(), StorageError>
+    async fn append<I>(&mut self, entries: I, flushed: IOFlushed<G>) -> io::Result<()>
     where
         I: IntoIterator<Item = Entry<G>> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        self.check().map_err(|error| StorageIOError::write_logs(&error))?;
+        self.check()?;
         let mut log = self.log();
         let mut changes = Vec::new();
         for entry in entries {
@@ -140,23 +141,24 @@ impl<G: Group> RaftLogStorage<G> for LogStore<G> {
         if G::GOES_AHEAD {
             self.disk.append(changes, None);
             // Heartbeats must not wait behind the disk. Whoever says that an entry is safe looks whether it is: the seat.
-            flushed.log_io_completed(Ok(()));
+            flushed.io_completed(Ok(()));
         } else {
             self.disk.append(changes, Some(flushed));
         }
         Ok(())
     }
 
-    async fn truncate(&mut self, since: LogId) -> Result<(), StorageError> {
+    async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
+        let since = last.map_or(0, |last| last.index + 1);
         {
             let mut log = self.log();
-            log.entries.split_off(&since.index);
+            log.entries.split_off(&since);
             self.disk.durable().truncated(log.last());
         }
-        self.change(Change::Truncate(since.index)).await
+        self.change(Change::Truncate(since)).await
     }
 
-    async fn purge(&mut self, upto: LogId) -> Result<(), StorageError> {
+    async fn purge(&mut self, upto: LogId) -> io::Result<()> {
         {
             let mut log = self.log();
             log.entries = log.entries.split_off(&(upto.index + 1));

@@ -140,11 +140,10 @@ fn read_log<G: Group>(database: &Database, store: StoreId) -> Result<Log<G>, Str
     Ok(log)
 }
 
-/// The vote with which the member of this store begins. One that led is no leader any more: the library would let it lead
-/// on in its term, and take the term's *first* entry for all that it must have applied before it answers reads. What was
-/// committed after that would be missing from them.
+/// The vote with which the member of this store begins. One that led is no leader any more: it may have lost entries that it had sent,
+/// and would reuse their ids. The library would campaign at once, although another member may lead by now.
 fn begins_as_follower(vote: Vote, store: StoreId) -> Vote {
-    let led = vote.committed && vote.leader_id.voted_for() == Some(store);
+    let led = vote.committed && vote.leader_id.node_id == store;
     if led { Vote { committed: false, ..vote } } else { vote }
 }
 

@@ -2,13 +2,18 @@
 //! what the log holds beyond it is applied again once the leader says how far it is committed.
 
 use std::{
-    io::Cursor,
+    io,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
 use bytes::Bytes;
-use openraft::{OptionalSend, RaftSnapshotBuilder, Snapshot, StorageIOError, storage::RaftStateMachine};
+use futures_util::{Stream, TryStreamExt as _};
+use openraft::{
+    RaftSnapshotBuilder,
+    storage::{EntryResponder, RaftStateMachine},
+    type_config::alias::SnapshotMetaOf,
+};
 use star_control::clock::PlaneClock;
 use star_control::{CasOutcome, machine::Answer};
 use tokio::sync::watch;
@@ -20,7 +25,7 @@ use super::{
 };
 use crate::{
     replica::{Content, Replica},
-    types::{Entry, Group, LogId, Membership, SnapshotMeta, StorageError, StoreId, Types},
+    types::{Group, LogId, Membership, Snapshot, SnapshotMeta, StoreId, Types},
 };
 
 /// The replica and what wakes those who watch its documents. Clones share it.
@@ -80,7 +85,9 @@ pub struct Builder {
 }
 
 impl RaftSnapshotBuilder<Types> for Builder {
-    async fn build_snapshot(&mut self) -> Result<Snapshot<Types>, StorageError> {
+    type SnapshotData = Bytes;
+
+    async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
         let kept = (self.meta.clone(), Bytes::from(encoded(&self.content)));
         keep(&self.disk, &self.latest, kept.clone()).await?;
         Ok(sent(kept))
@@ -88,58 +95,46 @@ impl RaftSnapshotBuilder<Types> for Builder {
 }
 
 impl RaftStateMachine<Types> for StateStore {
+    type SnapshotData = Bytes;
     type SnapshotBuilder = Builder;
 
-    async fn applied_state(&mut self) -> Result<(Option<LogId>, Membership), StorageError> {
+    async fn applied_state(&mut self) -> io::Result<(Option<LogId>, Membership)> {
         let replica = self.replica.lock();
         Ok((replica.applied(), replica.membership().clone()))
     }
 
-    async fn apply<I>(&mut self, entries: I) -> Result<Vec<Option<Answer>>, StorageError>
+    async fn apply<S>(&mut self, mut entries: S) -> io::Result<()>
     where
-        I: IntoIterator<Item = Entry> + OptionalSend,
-        I::IntoIter: OptionalSend,
+        S: Stream<Item = io::Result<EntryResponder<Types>>> + Unpin + Send,
     {
-        let answers: Vec<_> = {
-            let mut replica = self.replica.lock();
-            entries.into_iter().map(|entry| replica.apply(PlaneClock::now(), entry)).collect()
-        };
-        if answers.iter().any(|answer| matches!(answer, Some(Answer::Set(CasOutcome::Done(_))))) {
-            self.replica.changes.send_replace(());
+        while let Some((entry, responder)) = entries.try_next().await? {
+            let answer = self.replica.lock().apply(PlaneClock::now(), entry);
+            if matches!(answer, Some(Answer::Set(CasOutcome::Done(_)))) {
+                self.replica.changes.send_replace(());
+            }
+            if let Some(responder) = responder {
+                responder.send(answer);
+            }
         }
-        Ok(answers)
+        Ok(())
     }
 
     async fn get_snapshot_builder(&mut self) -> Builder {
         let replica = self.replica.lock();
-        let applied = replica.applied();
-        let meta = SnapshotMeta {
-            last_log_id: applied,
-            last_membership: replica.membership().clone(),
-            snapshot_id: applied.map_or_else(|| "empty".to_owned(), |applied| applied.to_string()),
-        };
+        let meta = SnapshotMeta::new(replica.applied(), replica.membership().clone());
         Builder { content: replica.content(), meta, disk: self.disk.clone(), latest: self.latest.clone() }
     }
 
-    async fn begin_receiving_snapshot(&mut self) -> Result<Box<Cursor<Vec<u8>>>, StorageError> {
-        Ok(Box::default())
-    }
-
-    async fn install_snapshot(
-        &mut self,
-        meta: &SnapshotMeta,
-        snapshot: Box<Cursor<Vec<u8>>>,
-    ) -> Result<(), StorageError> {
-        let unusable = |why: String| StorageIOError::read_snapshot(Some(meta.signature()), &std::io::Error::other(why));
-        let bytes = Bytes::from(snapshot.into_inner());
-        let content = decoded(&bytes).map_err(unusable)?;
+    async fn install_snapshot(&mut self, meta: &SnapshotMetaOf<Types>, bytes: Bytes) -> io::Result<()> {
+        let meta = SnapshotMeta::new(meta.last_log_id, meta.last_membership.clone());
+        let content = decoded(&bytes).map_err(io::Error::other)?;
         self.replica.restore(content);
-        keep(&self.disk, &self.latest, (meta.clone(), bytes)).await?;
+        keep(&self.disk, &self.latest, (meta, bytes)).await?;
         self.replica.changes.send_replace(());
         Ok(())
     }
 
-    async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<Types>>, StorageError> {
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
         Ok(self.latest.sent())
     }
 }
@@ -159,16 +154,15 @@ impl Latest {
     }
 
     /// In the library's words.
-    pub fn sent<G: Group>(&self) -> Option<Snapshot<G>> {
+    pub fn sent(&self) -> Option<Snapshot> {
         self.lock().clone().map(sent)
     }
 }
 
 /// Writes a snapshot down, unless a later one is there. Whoever asks for the latest meanwhile has the one before, and does not wait
 /// for the disk: in its turn stand entries that are to be applied.
-pub async fn keep<G: Group>(disk: &Disk<G>, latest: &Latest, kept: Kept) -> Result<(), StorageError> {
-    let failed = |error: std::io::Error| StorageIOError::write_snapshot(Some(kept.0.signature()), &error);
-    disk.make(Change::Snapshot(kept.0.last_log_id, encoded(&kept))).await.map_err(failed)?;
+pub async fn keep<G: Group>(disk: &Disk<G>, latest: &Latest, kept: Kept) -> io::Result<()> {
+    disk.make(Change::Snapshot(kept.0.last_log_id, encoded(&kept))).await?;
     disk.durable().has(kept.0.last_log_id);
     let mut latest = latest.lock();
     if latest.as_ref().is_none_or(|(meta, _)| meta.last_log_id <= kept.0.last_log_id) {
@@ -178,6 +172,6 @@ pub async fn keep<G: Group>(disk: &Disk<G>, latest: &Latest, kept: Kept) -> Resu
 }
 
 /// A snapshot in the library's words.
-pub fn sent<G: Group>((meta, content): Kept) -> Snapshot<G> {
-    Snapshot { meta, snapshot: Box::new(Cursor::new(content.into())) }
+pub fn sent((SnapshotMeta { last_log_id, last_membership, .. }, snapshot): Kept) -> Snapshot {
+    Snapshot { meta: openraft::SnapshotMeta { last_log_id, last_membership }, snapshot }
 }

@@ -1,16 +1,15 @@
 use std::time::Duration;
 
 use openraft::{
-    Entry, EntryPayload, LeaderId, LogId, Vote,
-    entry::FromAppData,
+    Entry, EntryPayload, LogId, StorageError, Vote,
     storage::{RaftLogReader, RaftLogStorage, RaftLogStorageExt, RaftSnapshotBuilder as _, RaftStateMachine},
-    testing::{StoreBuilder, Suite},
+    testing::log::{StoreBuilder, Suite},
 };
 use star_test_support::block_on;
 use tempfile::TempDir;
 
 use super::*;
-use crate::types::{StorageError, Types};
+use crate::types::{Reign, Snapshot, Types};
 
 const PLANE: u64 = 42;
 
@@ -29,7 +28,7 @@ fn close(opened: Opened) {
 struct Stores;
 
 impl StoreBuilder<Types, LogStore, StateStore, TempDir> for Stores {
-    async fn build(&self) -> Result<(TempDir, LogStore, StateStore), StorageError> {
+    async fn build(&self) -> Result<(TempDir, LogStore, StateStore), StorageError<Types>> {
         let directory = tempfile::tempdir().expect("a directory");
         let opened = open::<Types>(directory.path(), PLANE, 0, SlowDisk::default()).expect("a store");
         let state = state(&opened);
@@ -39,11 +38,18 @@ impl StoreBuilder<Types, LogStore, StateStore, TempDir> for Stores {
 
 #[test]
 fn the_librarys_own_suite_passes() {
-    Suite::test_all(Stores).expect("all cases");
+    block_on(Suite::test_all(Stores)).expect("all cases");
 }
 
 fn blank(index: u64) -> crate::types::Entry {
-    Entry { log_id: LogId::new(LeaderId::new(1, 7), index), payload: EntryPayload::Blank }
+    Entry { log_id: LogId::new(Reign { term: 1, node_id: 7 }, index), payload: EntryPayload::Blank }
+}
+
+async fn apply(machine: &mut StateStore, entries: impl IntoIterator<Item = crate::types::Entry, IntoIter: Send>) {
+    machine
+        .apply(futures_util::stream::iter(entries.into_iter().map(|entry| Ok((entry, None)))))
+        .await
+        .expect("applied");
 }
 
 #[test]
@@ -55,11 +61,11 @@ fn vote_log_and_snapshot_are_there_after_a_restart() {
     block_on(async {
         log.save_vote(&Vote::new(3, 7)).await.expect("written");
         log.blocking_append((0..10).map(blank)).await.expect("written");
-        log.truncate(LogId::new(LeaderId::new(1, 7), 8)).await.expect("written");
-        machine.apply((0..6).map(blank)).await.expect("applied");
+        log.truncate_after(Some(blank(7).log_id)).await.expect("written");
+        apply(&mut machine, (0..6).map(blank)).await;
         let mut builder = machine.get_snapshot_builder().await;
         builder.build_snapshot().await.expect("a snapshot");
-        log.purge(LogId::new(LeaderId::new(1, 7), 3)).await.expect("written");
+        log.purge(LogId::new(Reign { term: 1, node_id: 7 }, 3)).await.expect("written");
     });
     drop((log, machine));
     close(opened);
@@ -87,7 +93,7 @@ fn the_log_is_cut_on_disk_when_the_snapshot_is_there() {
     block_on(async {
         let mut log = opened.log.clone();
         log.blocking_append((0..10).map(blank)).await.expect("written");
-        log.purge(LogId::new(LeaderId::new(1, 7), 7)).await.expect("handed on");
+        log.purge(LogId::new(Reign { term: 1, node_id: 7 }, 7)).await.expect("handed on");
         assert_eq!(log.get_log_state().await.expect("read").last_purged_log_id.map(|id| id.index), Some(7));
     });
     close(opened);
@@ -98,8 +104,8 @@ fn the_log_is_cut_on_disk_when_the_snapshot_is_there() {
         let found = log.get_log_state().await.expect("read");
         assert_eq!((found.last_purged_log_id, found.last_log_id.map(|id| id.index)), (None, Some(9)));
         assert_eq!(log.try_get_log_entries(0..10).await.expect("read").len(), 10);
-        log.purge(LogId::new(LeaderId::new(1, 7), 7)).await.expect("handed on");
-        machine.apply((0..8).map(blank)).await.expect("applied");
+        log.purge(LogId::new(Reign { term: 1, node_id: 7 }, 7)).await.expect("handed on");
+        apply(&mut machine, (0..8).map(blank)).await;
         let mut builder = machine.get_snapshot_builder().await;
         builder.build_snapshot().await.expect("a snapshot");
     });
@@ -113,12 +119,12 @@ fn the_log_is_cut_on_disk_when_the_snapshot_is_there() {
 }
 
 /// One snapshot of the first `entries`, to be taken later.
-async fn builder(machine: &mut StateStore, entries: std::ops::Range<u64>) -> impl openraft::RaftSnapshotBuilder<Types> {
-    machine.apply(entries.map(blank)).await.expect("applied");
+async fn builder(machine: &mut StateStore, entries: std::ops::Range<u64>) -> state::Builder {
+    apply(machine, entries.map(blank)).await;
     machine.get_snapshot_builder().await
 }
 
-fn upto(snapshot: Option<openraft::Snapshot<Types>>) -> Option<u64> {
+fn upto(snapshot: Option<Snapshot>) -> Option<u64> {
     snapshot.and_then(|snapshot| snapshot.meta.last_log_id).map(|id| id.index)
 }
 
@@ -262,10 +268,10 @@ fn two_new_stores_are_told_apart() {
 #[test]
 fn a_proposal_survives_its_encoding() {
     let proposal = crate::types::Proposal {
-        stamp: crate::types::Stamp { reign: Some(LeaderId::new(2, 9)), at: star_core::Time(5) },
+        stamp: crate::types::Stamp { reign: Some(Reign { term: 2, node_id: 9 }), at: star_core::Time(5) },
         command: star_control::machine::Command::Leases,
     };
-    let entry = crate::types::Entry::from_app_data(proposal);
+    let entry = Entry { payload: EntryPayload::Normal(proposal), ..blank(0) };
     assert_eq!(decoded::<crate::types::Entry>(&encoded(&entry)).expect("an entry"), entry);
 }
 
@@ -328,4 +334,53 @@ fn an_unknown_format_is_refused_and_stays_as_it_is() {
     assert!(matches!(error, StartError::UnknownFormat { format, .. } if format == FORMAT + 1), "{error}");
     assert!(!error.is_of_store(), "the server must not start without it");
     assert!(std::fs::read(&files.path).expect("a file") == before, "it was written to");
+}
+
+/// Postcard encodes by position, so an upgrade of the library could change the file silently. `openraft` 0.9 wrote the sample.
+#[test]
+fn the_stored_bytes_stay_as_they_are() {
+    use std::collections::{BTreeMap, BTreeSet};
+
+    use crate::types::{Proposal, Site, Stamp, store_id};
+
+    let ids = [0, 1, 2, 3].map(|place| store_id(place, 0x1234_5678_9abc_def0));
+    let reign = Reign { term: 300, node_id: ids[1] };
+    let sites = ids.map(|id| (id, Site { name: format!("s{}", id >> 56), addr: format!("host:{}", id >> 56) }));
+    let joint = vec![BTreeSet::from([ids[0]]), BTreeSet::from([ids[0], ids[1], ids[2]])];
+    let members = openraft::Membership::new(joint, BTreeMap::from(sites)).expect("a site for each voter");
+    let stamp = Stamp { reign: Some(reign), at: star_core::Time(5000) };
+    let proposal = Proposal { stamp, command: star_control::machine::Command::Leases };
+    let payloads =
+        [EntryPayload::Blank, EntryPayload::Blank, EntryPayload::Membership(members), EntryPayload::Normal(proposal)];
+    let entries: Vec<crate::types::Entry> =
+        (0..).zip(payloads).map(|(index, payload)| Entry { log_id: LogId::new(reign, index), payload }).collect();
+
+    let directory = tempfile::tempdir().expect("a directory");
+    let opened = open::<Types>(directory.path(), PLANE, 0, SlowDisk::default()).expect("a store");
+    let (mut log, mut machine) = (opened.log.clone(), state(&opened));
+    block_on(async {
+        log.save_vote(&Vote::new_committed(300, ids[1])).await.expect("written");
+        log.blocking_append(entries.clone()).await.expect("written");
+        apply(&mut machine, entries.clone()).await;
+        machine.get_snapshot_builder().await.build_snapshot().await.expect("a snapshot");
+        log.purge(entries[0].log_id).await.expect("written");
+    });
+    drop((log, machine));
+    close(opened);
+
+    let database = Database::open(directory.path().join(Types::FILE)).expect("a file");
+    let table = database.begin_read().expect("a transaction").open_table(LOG).expect("a log");
+    let facts = ["vote", "purged", "snapshot"].map(|name| (name.to_owned(), encoded_fact(&database, name)));
+    let logged =
+        (1..4).map(|index| (format!("entry {index}"), table.get(index).expect("read").map(|it| it.value().to_vec())));
+    let records = facts.into_iter().map(|(name, bytes)| (name, bytes.expect("read"))).chain(logged);
+    let lines = records.map(|(name, bytes)| format!("{name}: {:x}", bytes::Bytes::from(bytes.expect("a record"))));
+    let lines: Vec<_> = lines.collect();
+    assert_eq!(lines, include_str!("records.txt").lines().collect::<Vec<_>>());
+    drop((table, database));
+
+    let opened = open::<Types>(directory.path(), PLANE, 0, SlowDisk::default()).expect("a store");
+    assert_eq!(block_on(opened.log.clone().try_get_log_entries(..)).expect("read"), entries[1..]);
+    assert_eq!(block_on(state(&opened).applied_state()).expect("read").1.voter_ids().collect::<Vec<_>>(), ids[..3]);
+    close(opened);
 }

@@ -8,7 +8,7 @@ use super::*;
 use crate::{
     replica::{Content, Replica},
     store::{decoded, encoded},
-    types::{Entry, LogId, Proposal},
+    types::{LogId, Members, Proposal},
 };
 
 const TTL: Duration = Duration::from_secs(1);
@@ -74,10 +74,10 @@ impl World {
         self.in_flight.extend(renewals.into_iter().chain([proposal]).map(|proposal| (proposal, self.now)));
     }
 
-    fn apply(&mut self, payload: EntryPayload<crate::types::Types>) -> Option<Answer> {
+    fn apply(&mut self, payload: EntryPayload<Proposal, Members>) -> Option<Answer> {
         self.index += 1;
-        let log_id = LogId::new(Reign::new(self.term, self.term), self.index);
-        let answer = self.leader.apply(self.now, Entry { log_id, payload });
+        let log_id = LogId::new(Reign { term: self.term, node_id: self.term }, self.index);
+        let answer = self.leader.apply(self.now, openraft::Entry { log_id, payload });
         self.states.push(self.leader.content());
         answer
     }
@@ -120,7 +120,7 @@ impl World {
         if let Some(extension) =
             self.leader.extension.as_mut().filter(|_| self.bug == Some(Bug::NewLeaderDoesNotExtend))
         {
-            extension.durations.reign = Some(Reign::new(self.term, self.term));
+            extension.durations.reign = Some(Reign { term: self.term, node_id: self.term });
         }
     }
 
