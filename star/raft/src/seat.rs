@@ -101,7 +101,7 @@ impl<G: Group> Seat<G> {
                 match self.raft.append_entries(append).await {
                     Ok(Ok(_)) => self.holds(leader, prev, last).await,
                     Ok(Err(AppendError::Conflict { hint, .. })) => {
-                        Told::Append(AppendEntriesResponse::Conflict(hint.map(|hint| hint.log_ids).unwrap_or_default()))
+                        Told::Append(AppendEntriesResponse::Conflict(hint.map_or_default(|hint| hint.log_ids)))
                     }
                     Ok(Err(AppendError::HigherVote(vote))) => Told::Append(AppendEntriesResponse::HigherVote(vote)),
                     Err(error) => refused(error),

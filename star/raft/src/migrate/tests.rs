@@ -9,13 +9,19 @@ use std::{
 
 use redb::{BackendError, Builder, StorageBackend, backends::InMemoryBackend};
 use serde::{Deserialize, Serialize};
-use star_control::{ClusterState, Revision, document::CLUSTER_KEY, machine::Command};
-use star_core::{Incarnation, hex::hex};
+use star_control::{
+    CasOutcome, ClusterState, ControlPlane as _, Revision,
+    document::CLUSTER_KEY,
+    embedded::{Carried, Carrier, CarryError, ClusterTimes},
+    machine::Command,
+};
+use star_core::{Clock, Incarnation, hex::hex};
+use star_test_support::time_limit;
 use tempfile::TempDir;
 
 use super::*;
 use crate::{
-    RaftOptions, SlowDisk, recovery,
+    RaftHost, RaftOptions, SlowDisk, recovery,
     replica::{Content, Replica},
     store::{Opened, open_member},
     types::{Entry, Proposal, Reign, Stamp},
@@ -115,6 +121,41 @@ fn the_store_of_each_release_opens_whole() {
         let state = ClusterState::decode(&plane.document.unwrap().value).unwrap();
         assert_eq!((state.name(), state.servers.len(), plane.voters.len()), ("golden", 1, 1), "{name}");
         assert_eq!(state.key_index_by_default, name >= "0.2.0", "{name}");
+    }
+}
+
+/// Keeps a member from calling the addresses in a sample.
+#[derive(Debug)]
+struct NoNetwork;
+
+impl Carrier for NoNetwork {
+    fn exchange<'a>(&'a self, addr: &'a str, _: Bytes, _: Duration) -> Carried<'a> {
+        Box::pin(async move { Err(CarryError::NotAMember(addr.to_owned())) })
+    }
+}
+
+/// The library checks a store at its start, and may refuse one that decodes.
+#[tokio::test]
+async fn the_store_of_each_release_serves_reads_and_writes() {
+    for name in STORES {
+        let directory = Records::of_release(name).write();
+        let options = RaftOptions { carrier: Arc::new(NoNetwork), ..options(directory.path()) };
+        let stored = recovery::read(&options).unwrap().document;
+        let host = RaftHost::start(options).unwrap();
+        let plane = host.client_through(Arc::new(NoNetwork), ClusterTimes::default());
+        let deadline = Clock.now() + time_limit();
+        let mut written = plane.compare_and_set("new", Revision::ABSENT, Bytes::new(), &[]).await;
+        while written.is_err() && Clock.now() < deadline {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+            written = plane.compare_and_set("new", Revision::ABSENT, Bytes::new(), &[]).await;
+        }
+        let mut read = Err(None);
+        while read.is_err() && Clock.now() < deadline {
+            read = plane.get(CLUSTER_KEY).await.map_err(Some);
+        }
+        // An attempt that timed out may have succeeded.
+        assert!(matches!(written, Ok(CasOutcome::Done(_) | CasOutcome::Conflict)), "{name}: {written:?}");
+        assert_eq!(read.unwrap(), stored, "{name}");
     }
 }
 
