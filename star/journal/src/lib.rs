@@ -107,6 +107,8 @@ pub struct JournalOptions {
     /// After this time without a change of the value files, compaction leaves less garbage. A repair that stalls this long
     /// continues with other values.
     pub idle_after: Duration,
+    /// Lists the values in a batch, whose format only its writer knows. They repair damaged value files. The default finds none.
+    pub values_in: fn(&[u8]) -> Vec<&[u8]>,
 }
 
 impl JournalOptions {
@@ -123,6 +125,7 @@ impl JournalOptions {
             scrub_interval: Duration::from_secs(30),
             scrub_period: Duration::from_millis(defaults.scrub_period_ms),
             idle_after: Duration::from_mins(1),
+            values_in: |_| Vec::new(),
         }
     }
 

@@ -76,6 +76,7 @@ pub(super) fn open_without_journal(
 pub(super) fn options(directory: &Path, syncs_soon: bool) -> JournalOptions {
     let options = JournalOptions {
         sync_within: syncs_soon.then_some(SOON_SYNC_DELAY),
+        values_in: Recovered::values_in,
         ..JournalOptions::new(directory.to_owned())
     };
     // Tests shrink the files, so that a few megabytes fill several of each kind. Release builds obey too, so only safe sizes count.

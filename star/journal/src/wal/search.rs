@@ -1,7 +1,6 @@
 //! Searches the write-ahead log's files for values whose copy in the value log is damaged.
 //!
-//! A record is the length of its head and that of its value, 4 bytes each, then the head and the value. A value is recognized by its
-//! length and digest, so the search need not decode heads.
+//! A value is recognized by its length and digest.
 
 use std::{collections::BTreeMap, io};
 
@@ -21,6 +20,7 @@ use crate::{
 /// Gives each request the value that a record of the log has for it, if there is one. Fails if a file cannot be opened.
 pub(crate) fn search(
     directory: &Directory,
+    values_in: fn(&[u8]) -> Vec<&[u8]>,
     wanted: &mut [ValueRead],
     is_cancelled: impl Fn() -> bool,
 ) -> io::Result<()> {
@@ -37,7 +37,7 @@ pub(crate) fn search(
         }
         // The running journal may free or shorten the file, so it must not be mapped.
         let Some(file) = if_found(Contents::copy(&*directory.fs, &directory.path_of(name)))? else { continue };
-        for value in values(&file, number) {
+        for value in batches(&file, number).flat_map(values_in) {
             for (encoding, by_digest) in requests.get_mut(&value.len()).into_iter().flatten() {
                 let digest =
                     Object { value, encoding: StoredEncoding::of_byte(*encoding), version: Version(0) }.digest();
@@ -48,8 +48,8 @@ pub(crate) fn search(
     Ok(())
 }
 
-/// Iterates over the values in the intact batches of a log file.
-fn values(file: &[u8], number: u64) -> impl Iterator<Item = &[u8]> {
+/// Iterates over the intact batches of a log file.
+fn batches(file: &[u8], number: u64) -> impl Iterator<Item = &[u8]> {
     let (bytes, batches) = match Header::decode(file, number) {
         Decoded::Intact(header) | Decoded::OneCopy { header, .. } => {
             let bytes = file.get(header.first_batch..).unwrap_or_default();
@@ -57,17 +57,5 @@ fn values(file: &[u8], number: u64) -> impl Iterator<Item = &[u8]> {
         }
         Decoded::Damaged | Decoded::Newer => (file, Vec::new()),
     };
-    batches.into_iter().flat_map(move |batch| {
-        let mut rest = &bytes[batch.records];
-        std::iter::from_fn(move || next_value(&mut rest))
-    })
-}
-
-fn next_value<'b>(records: &mut &'b [u8]) -> Option<&'b [u8]> {
-    let (head_bytes, rest) = records.split_first_chunk()?;
-    let (value_bytes, rest) = rest.split_first_chunk()?;
-    let rest = rest.get(u32::from_le_bytes(*head_bytes) as usize..)?;
-    let (value, rest) = rest.split_at_checked(u32::from_le_bytes(*value_bytes) as usize)?;
-    *records = rest;
-    Some(value)
+    batches.into_iter().map(move |batch| &bytes[batch.records])
 }

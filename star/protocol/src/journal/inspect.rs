@@ -27,6 +27,11 @@ impl Recovered {
         })
     }
 
+    /// Lists the bytes that follow each record of a batch.
+    pub fn values_in(batch: &[u8]) -> Vec<&[u8]> {
+        decode_all(batch).flatten().map(|(_, value)| value).collect()
+    }
+
     /// Iterates over the values that these batches contain, each with the key and version of its write.
     pub fn logged_values<'b>(
         batches: impl Iterator<Item = &'b [u8]>,
