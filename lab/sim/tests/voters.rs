@@ -20,9 +20,12 @@ fn membership_changes_lose_no_entry_and_end() {
 /// The search for these takes too long for the gate.
 const RARE_BUGS: [Bug; 3] = [Bug::MembershipSentBeforeSync, Bug::DemotionSentBeforeCommit, Bug::LearnersCountAsVoters];
 
+/// Random faults do not find this one, so a scripted test of the model does.
+const TOO_RARE: Bug = Bug::EarlierTermAnnounced;
+
 #[test]
 fn each_frequent_planted_bug_is_found_by_its_check() {
-    assert_found(Bug::ALL.into_iter().filter(|bug| !RARE_BUGS.contains(bug)));
+    assert_found(Bug::ALL.into_iter().filter(|bug| !RARE_BUGS.contains(bug) && *bug != TOO_RARE));
 }
 
 #[test]

@@ -17,7 +17,7 @@ use openraft::{
 use star_control::{
     clock::PlaneClock,
     embedded::{Carrier, CarryError, Envelope},
-    voters::last_sendable,
+    voters::{announced_commit, last_sendable},
 };
 use star_core::{
     Time,
@@ -39,6 +39,9 @@ use crate::{
 
 /// The most bytes of a call that surely fit a frame.
 pub const CALL_BYTES_MAX: usize = HEADER_BYTES_MAX - 1024;
+
+/// The most bytes of entries in one call. The rest is left for its other fields.
+pub(crate) const ENTRIES_BYTES_MAX: usize = CALL_BYTES_MAX - 4096;
 
 /// How long a member that cannot be reached is left alone.
 const UNREACHABLE_PAUSE: Duration = Duration::from_millis(50);
@@ -270,9 +273,9 @@ impl Peer {
         if self.network.has_stepped_down(append.vote) {
             return Err(self.unreachable("this member no longer leads"));
         }
-        // The library counts this member's own copy as soon as it is in memory. What is not on disk here is not committed
-        // for the others, or they would have applied what is in no log any more if this member lost it.
-        append.leader_commit = append.leader_commit.min(self.network.durable.upto());
+        let synced = self.network.durable.upto();
+        let is_in_own_term = synced.is_some_and(|synced| synced.leader_id == append.vote.leader_id);
+        append.leader_commit = announced_commit(append.leader_commit, synced, is_in_own_term).flatten();
         let wait = timeout / 4;
         let mut is_cut_off = self.withhold_uncommitted(&mut append);
         if is_cut_off && append.entries.is_empty() {
@@ -283,12 +286,7 @@ impl Peer {
             }
         }
         is_cut_off |= self.withhold_membership(&mut append, wait).await;
-        let mut call = self.network.call(Some(self.target), Ask::Append(append.clone()));
-        while call.len() > CALL_BYTES_MAX && append.entries.len() > 1 {
-            append.entries.truncate(append.entries.len() / 2);
-            call = self.network.call(Some(self.target), Ask::Append(append.clone()));
-            is_cut_off = true;
-        }
+        is_cut_off |= cut_to_frame(&mut append);
         let prev = append.prev_log_id;
         let range = Range { vote: append.vote, prev, last: append.last_log_id() };
         let news = [range.last, append.leader_commit];
@@ -298,6 +296,7 @@ impl Peer {
         if is_learner && repeats.is_some_and(|(_, at)| now.since(at) < LEARNER_INTERVAL) {
             return Ok(AppendEntriesResponse::Success);
         }
+        let call = self.network.call(Some(self.target), Ask::Append(append));
         let (network, addr) = (self.network.clone(), self.network.directory.addr(self.target, &self.addr));
         // A response would only wake this member. The library learns nothing new from the success, and no read relies on it.
         if repeats.is_some()
@@ -347,6 +346,17 @@ impl Peer {
     }
 }
 
+/// Keeps the first entry, and as many others as fit a frame. Returns whether any were left out.
+fn cut_to_frame<G: Group>(append: &mut AppendEntriesRequest<G>) -> bool {
+    let mut bytes = 0;
+    let overflow = append.entries.iter().position(|entry| {
+        bytes += encoded(entry).len();
+        bytes > ENTRIES_BYTES_MAX
+    });
+    let count = overflow.map(|count| count.max(1)).filter(|count| *count < append.entries.len());
+    count.inspect(|count| append.entries.truncate(*count)).is_some()
+}
+
 impl<G: Group> RaftNetworkV2<G> for Peer {
     type SnapshotData = Bytes;
 
@@ -381,6 +391,10 @@ impl<G: Group> RaftNetworkV2<G> for Peer {
         option: RPCOption,
     ) -> Result<SnapshotResponse<G>, StreamingError<G>> {
         let send = async {
+            // Splitting hashes the whole snapshot, which must not be repeated for as long as a member is down.
+            if let refusal @ Told::Refused(_) = self.ask(Ask::<G>::Probe, &option).await? {
+                return Err(self.refused(refusal).into());
+            }
             for part in transfer::split(vote, snapshot) {
                 match self.ask(Ask::<G>::Snapshot(part), &option).await? {
                     Told::Snapshot(theirs) if theirs == vote => {}

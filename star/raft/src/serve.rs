@@ -26,7 +26,7 @@ use crate::{
     election::{self, Election},
     leadership::{self, Rounds},
     membership::discovery::{self, Findings},
-    network::{CALL_BYTES_MAX, Network},
+    network::{ENTRIES_BYTES_MAX, Network},
     options::{Member, RaftOptions},
     rpc::Told,
     seat::Seat,
@@ -45,8 +45,6 @@ const WATCH_WAIT_MAX: Duration = Duration::from_secs(30);
 const WATCH_LOOK_EVERY: Duration = Duration::from_millis(300);
 /// How long a call that is passed on to the leader may take. Clients watch for a second at a time.
 const FORWARD_WITHIN: Duration = Duration::from_secs(3);
-/// What surrounds a proposal on its way to the other members, in bytes.
-const PROPOSAL_MARGIN: usize = 4096;
 
 /// What is needed to answer.
 pub(crate) struct Service {
@@ -254,7 +252,7 @@ impl Service {
             drop(progress.borrow_and_update());
             let (renewals, proposal) = self.replica.lock().proposals(PlaneClock::now(), command.clone());
             let bytes = encoded(&proposal).len();
-            if bytes > CALL_BYTES_MAX - PROPOSAL_MARGIN {
+            if bytes > ENTRIES_BYTES_MAX {
                 let why = format!("a command of {bytes} bytes is too large for the Raft log");
                 return Reply::Answer(Answer::Refused(why));
             }

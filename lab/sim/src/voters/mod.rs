@@ -44,11 +44,13 @@ pub enum Bug {
     LearnersCountAsVoters,
     /// Members that are down count as running.
     DownMembersChosen,
+    /// A leader announces an entry of an earlier term as committed, while none of its own is on its disk.
+    EarlierTermAnnounced,
 }
 
 impl Bug {
     /// All bugs.
-    pub const ALL: [Self; 7] = [
+    pub const ALL: [Self; 8] = [
         Self::StoreIdReused,
         Self::MembershipSentBeforeSync,
         Self::DemotionSentBeforeCommit,
@@ -56,6 +58,7 @@ impl Bug {
         Self::LeaderDropsOwnVote,
         Self::LearnersCountAsVoters,
         Self::DownMembersChosen,
+        Self::EarlierTermAnnounced,
     ];
 }
 

@@ -7,7 +7,7 @@ use std::{
     rc::Rc,
 };
 
-use star_control::voters::{Site, StoreId, last_sendable};
+use star_control::voters::{Site, StoreId, announced_commit, last_sendable};
 
 use super::Bug;
 
@@ -173,7 +173,7 @@ impl Member {
     /// Returns the entries that `target` has, and those that the leader may send to it.
     pub(super) fn entries_for(&self, target: &Self, bug: Option<Bug>) -> Vec<Entry> {
         let synced = if bug == Some(Bug::MembershipSentBeforeSync) { self.log.len() } else { self.synced };
-        let committed = self.leader().map_or(0, |leader| leader.committed).min(self.synced);
+        let committed = self.announced_commit(bug);
         let latest = self.log.iter().rposition(|entry| entry.changes_membership);
         let may_send = |(index, entry): &(usize, &Entry)| {
             let is_voter = entry.membership.is_voter(target.store) || bug == Some(Bug::DemotionSentBeforeCommit);
@@ -184,7 +184,7 @@ impl Member {
         self.log.iter().enumerate().take_while(may_send).map(|(_, entry)| entry.clone()).collect()
     }
 
-    /// Advances the leader's commit index. Returns the number of entries that it may acknowledge to clients.
+    /// Advances the leader's commit index. Returns the number of entries that it may acknowledge to clients, or announce as committed.
     pub(super) fn commit(&mut self, bug: Option<Bug>) -> usize {
         let mut membership = self.membership();
         if bug == Some(Bug::LearnersCountAsVoters) {
@@ -200,7 +200,13 @@ impl Member {
         let in_memory = on_quorum(self.log.len());
         let on_disks = on_quorum(self.synced);
         leader.committed = leader.committed.max(in_memory);
-        on_disks
+        on_disks.max(self.announced_commit(bug))
+    }
+
+    fn announced_commit(&self, bug: Option<Bug>) -> usize {
+        let is_in_own_term = self.log[..self.synced].last().is_some_and(|entry| entry.term == self.term)
+            || bug == Some(Bug::EarlierTermAnnounced);
+        self.leader().and_then(|leader| announced_commit(leader.committed, self.synced, is_in_own_term)).unwrap_or(0)
     }
 
     /// Whether the library accepts a membership change: the leader has committed in its term, and the last change too.
@@ -212,5 +218,50 @@ impl Member {
 
     fn log_rank(&self) -> (u64, usize) {
         (self.log.last().map_or(0, |entry| entry.term), self.log.len())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn deliver(message: Message, from: &Member, to: &mut Member) -> Option<Message> {
+        to.receive(0, from.store, from.term, message)
+    }
+
+    /// Makes `candidate` the leader of `term`, whose first entry is in its memory.
+    fn elect(candidate: &mut Member, voter: &mut Member, term: u64) {
+        candidate.enter_term(term - 1);
+        let vote = deliver(candidate.campaign(0), candidate, voter).expect("a vote");
+        deliver(vote, voter, candidate);
+        assert!(candidate.try_lead(0));
+        candidate.append(term, None);
+    }
+
+    /// Plays Figure 8 of the Raft paper with a leader whose disk is slow. Returns whether its successor has what it has announced.
+    fn keeps_announced_entries(bug: Option<Bug>) -> bool {
+        let [mut a, mut b, mut c] = [1, 2, 3].map(|store| {
+            let mut member = Member::new(store);
+            member.append(0, Some(Membership { voter_sets: vec![[1, 2, 3].into()], ..Membership::default() }));
+            Member { synced: 1, ..member }
+        });
+        elect(&mut a, &mut b, 2);
+        elect(&mut c, &mut b, 3);
+        (a.synced, c.synced) = (2, 2);
+        elect(&mut a, &mut b, 4);
+        deliver(Message::Append(a.log.clone()), &a, &mut b);
+        b.synced = 3;
+        deliver(Message::Ack(b.synced), &b, &mut a);
+        let count = a.commit(bug);
+        let announced = a.log[..count].to_vec();
+        a.crash();
+        elect(&mut c, &mut a, 5);
+        announced.iter().zip(&c.log).all(|(announced, kept)| announced.id == kept.id)
+    }
+
+    #[test]
+    fn an_entry_of_an_earlier_term_is_not_announced_before_one_of_the_leader_is_synced() {
+        assert!(keeps_announced_entries(None));
+        assert!(!keeps_announced_entries(Some(Bug::EarlierTermAnnounced)));
     }
 }

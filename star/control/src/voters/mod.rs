@@ -90,6 +90,14 @@ pub fn last_sendable<P>(is_voter: bool, is_latest: bool, synced: P, committed: P
     if is_latest && !is_voter { committed } else { synced }
 }
 
+/// Returns the commit index that a leader may announce, if any. The library's, `committed`, counts the leader's copy in memory.
+///
+/// If that is not `synced` yet, the last synced entry is on a majority of disks. That commits it only if it is of the leader's own term
+/// (Figure 8 of the Raft paper).
+pub fn announced_commit<P: PartialOrd>(committed: P, synced: P, is_synced_in_own_term: bool) -> Option<P> {
+    if committed <= synced { Some(committed) } else { is_synced_in_own_term.then_some(synced) }
+}
+
 /// Returns the change to make now, if any.
 pub fn next_change(facts: &Facts) -> Option<Change> {
     let voters = facts.voter_sets.last()?;
