@@ -18,6 +18,7 @@ use star_core::{
     store::{Availability, KeyIndex, KeyScan, ValueFault, prelude::*},
 };
 use star_journal::{Journal, JournalOptions};
+use star_test_support::wait_until;
 
 use crate::{
     beyond_memory::server::{Server, Settings, Stopped, VALUE_BYTES},
@@ -229,10 +230,13 @@ fn a_read_that_needs_memory_fails_while_no_flush_frees_any() {
     server.write_all(1, 100);
     server.flush_all();
     // No turn ends, so no flush begins or ends.
-    let changed = (0..KEYS).take_while(|number| server.try_set(&name(KEYS + number), 1, 100)).count();
-    assert!(changed < KEYS as usize);
-    let result = server.try_read("large");
-    assert!(matches!(result, Err(ValueFault::Inaccessible(_))), "{result:?}");
+    let mut changed = 0;
+    // Soon after a sweep in vain, a write gives up early. The read may then still find an unchanged key to evict.
+    wait_until("the read is refused", || {
+        changed += (changed..KEYS).take_while(|number| server.try_set(&name(KEYS + number), 1, 100)).count() as u64;
+        assert!(changed < KEYS);
+        matches!(server.try_read("large"), Err(ValueFault::Inaccessible(_)))
+    });
     server.flush_all();
     server.check_key("large", true);
 }
