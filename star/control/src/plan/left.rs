@@ -88,7 +88,7 @@ pub fn left(state: &ClusterState, star: usize, alive: &BTreeSet<ServerId>) -> Le
     }
 }
 
-/// Returns the servers that may have the second copy of a removed last holder's writes, unless one of them has reported it.
+/// Returns the servers that may have the second copy of a removed last holder's writes, as far as no report rules that out.
 fn second_copies_to_await(state: &ClusterState, view: &View, stores: &[Store<'_>]) -> BTreeSet<ServerId> {
     if !has_removed_holder(state, view) || !state.relies_on_journals() {
         return BTreeSet::new();
@@ -99,7 +99,11 @@ fn second_copies_to_await(state: &ClusterState, view: &View, stores: &[Store<'_>
     if latest.is_empty() && view.past.first().is_some_and(|past| past.epoch > view.history()) {
         return present;
     }
-    if stores.iter().any(|store| latest.contains(&store.id)) { BTreeSet::new() } else { latest }
+    let reported = stores.iter().filter(|store| latest.contains(&store.id));
+    let Some(taken_over) = reported.map(|store| store.claim.epoch).max() else { return latest };
+    // In later views that member may have been joining, without the writes that it had discarded or missed.
+    let later = view.past.iter().filter(|past| past.epoch > taken_over);
+    later.flat_map(|past| past.members.iter().copied()).filter(|id| present.contains(id)).collect()
 }
 
 /// Returns how many servers must run before a shard without any copy starts empty, if the configuration asks for `initial_servers`.

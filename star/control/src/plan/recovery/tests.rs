@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use star_core::{
     ids::{Epoch, Incarnation, Seq, ServerId, StarId},
-    view::{Held, LogEnd, RecoveryGoal, Replayed, Resumed},
+    view::{Held, LogEnd, Past, RecoveryGoal, Replayed, Resumed},
 };
 
 use super::{
@@ -227,6 +227,25 @@ fn a_shard_without_writes_waits_for_its_second_copy_but_not_for_a_removed_server
     let state = without_b(&crate::plan::chronicled(&before, state));
     assert_eq!(awaited(&state, 0, &BTreeSet::new()), BTreeSet::from([A]));
     assert_eq!(planned_without_b(&state).stars[0].members, [A]);
+}
+
+#[test]
+fn a_member_that_was_only_joining_does_not_stand_in_for_the_second_copy() {
+    const C: ServerId = ServerId(2);
+    let mut state = ClusterState { min_copies: 2, ..lost(None) };
+    state.servers[0].held.clear();
+    state.servers[0].standing = Standing::Removed;
+    state.servers.push(ServerRecord { id: C, name: "c".into(), ..state.servers[1].clone() });
+    state.servers.iter_mut().for_each(|server| server.journals = true);
+    let views = [(1, vec![A, B, C]), (2, vec![A, B, C]), (3, vec![A, B])];
+    state.stars[0].past = views.map(|(epoch, members)| Past { epoch: Epoch(epoch), members }).into();
+    let awaited_after = |epoch: u64| {
+        let mut state = state.clone();
+        report(&mut state, B, log(epoch, 66, 66));
+        awaited(&state, 0, &BTreeSet::from([B]))
+    };
+    assert_eq!(awaited_after(1), BTreeSet::from([C]), "b may have been joining since epoch 2");
+    assert_eq!(awaited_after(2), BTreeSet::new(), "b had all writes in the last view of c");
 }
 
 #[test]
