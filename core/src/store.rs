@@ -92,6 +92,9 @@ pub trait Objects {
     /// These keys are about to be looked at: whatever makes that faster may be done. Changes nothing.
     fn expect<'k>(&self, keys: impl Iterator<Item = &'k Key> + Clone);
 
+    /// Prefetches what the commits of these writes will touch. Each has its key's hint, and the place of its value unless it is a delete.
+    fn prefetch_commits(&self, writes: impl Iterator<Item = (Hint, Option<Place>)> + Clone);
+
     /// Calls `visit` for the keys of `star` that begin with `prefix` and sort after `after`, in order, until it
     /// returns false. Only keys that have an object are visited.
     fn list(&self, star: StarId, prefix: &str, after: Option<&str>, visit: &mut dyn FnMut(&str) -> bool);

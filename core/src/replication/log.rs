@@ -88,7 +88,7 @@ impl<T> Log<T> {
     }
 
     /// Iterates over the entries after `seq`, with their seqs.
-    pub fn iter_after(&self, seq: Seq) -> impl Iterator<Item = (Seq, &T)> {
+    pub fn iter_after(&self, seq: Seq) -> impl Iterator<Item = (Seq, &T)> + Clone {
         let skip = usize::try_from(seq.0.saturating_sub(self.base.0)).unwrap_or(usize::MAX);
         (skip..self.entries.len()).map(|index| (Seq(self.base.0 + 1 + index as u64), &self.entries[index]))
     }

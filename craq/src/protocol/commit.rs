@@ -49,6 +49,8 @@ impl Replica {
     /// Applies the writes up to `seq`, which the tail has, in order.
     pub(crate) fn commit_to<S: Objects, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, seq: Seq) {
         let seq = seq.min(self.ready());
+        let writes = self.log.iter_after(self.committed).take_while(|(own, _)| *own <= seq);
+        cx.store.prefetch_commits(writes.map(|(_, pending)| (pending.hint, pending.place)));
         while self.committed < seq {
             let Some(pending) = self.log.pop() else { break };
             self.committed = self.committed.next();

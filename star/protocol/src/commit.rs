@@ -147,6 +147,9 @@ impl Replica {
         if seq <= self.order.committed() || !self.verify_order(cx.shared) {
             return;
         }
+        let stamps = self.order.iter_after(self.order.committed()).take_while(|(own, _)| *own <= seq);
+        let writes = stamps.filter_map(|(_, stamp)| self.buffer.get(&stamp.write));
+        cx.store.prefetch_commits(writes.map(|write| (write.hint, write.place)));
         let retention = changes_retained(cx.config, &self.view);
         while self.order.committed() < seq && cx.shared.violation.is_none() {
             self.record_if_complete(cx);

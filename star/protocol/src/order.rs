@@ -52,7 +52,7 @@ impl Order {
 
     /// Iterates over the uncommitted stamps after a seq.
     #[inline]
-    pub(crate) fn iter_after(&self, seq: Seq) -> impl Iterator<Item = (Seq, &Stamp)> {
+    pub(crate) fn iter_after(&self, seq: Seq) -> impl Iterator<Item = (Seq, &Stamp)> + Clone {
         self.log.iter_after(seq)
     }
 

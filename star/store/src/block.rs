@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// Bytes before the key: lengths and encoding, version, time and checksum.
-const HEAD_BYTES: usize = 3 * WORD;
+pub(crate) const HEAD_BYTES: usize = 3 * WORD;
 /// Values from this size on are aligned for other programs' sake, and hashed while they arrive.
 pub(crate) const LARGE_BYTES: usize = 4096;
 /// The alignment of large values.

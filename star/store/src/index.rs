@@ -392,10 +392,16 @@ impl Index {
         hint.as_of == self.moves
     }
 
+    /// Returns the slot at a hint, if that is still valid.
+    #[inline]
+    pub(crate) fn slot_at(&self, memory: &impl Words, hint: Hint) -> Option<Slot> {
+        self.is_valid(hint).then(|| Slot(memory.load(hint.at as usize, Relaxed)))
+    }
+
     /// The slot of a key at a hint that still holds.
     #[inline]
     pub(crate) fn at(&self, memory: &impl Words, hash: u64, hint: Hint) -> Option<(Position, Slot)> {
-        let slot = self.is_valid(hint).then(|| Slot(memory.load(hint.at as usize, Relaxed)))?;
+        let slot = self.slot_at(memory, hint)?;
         let mut position = Position { home: 0, at_word: hint.at as usize };
         position.home = position.bucket();
         if position.home >= self.table.buckets {

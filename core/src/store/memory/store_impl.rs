@@ -118,6 +118,8 @@ impl Objects for MemoryStore {
 
     fn expect<'k>(&self, _keys: impl Iterator<Item = &'k Key> + Clone) {}
 
+    fn prefetch_commits(&self, _writes: impl Iterator<Item = (Hint, Option<Place>)> + Clone) {}
+
     fn list(&self, star: StarId, prefix: &str, after: Option<&str>, visit: &mut dyn FnMut(&str) -> bool) {
         let start = after.map_or(prefix, |after| after.max(prefix));
         for (key, slot) in self.entries.range(Key::new(start)..) {

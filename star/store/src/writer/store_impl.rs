@@ -10,7 +10,7 @@ use star_journal::Record;
 
 use super::{MappedStore, is_dirty};
 use crate::{
-    block::{LARGE_BYTES, SHORT_BLOCK_BYTES},
+    block::{HEAD_BYTES, LARGE_BYTES, SHORT_BLOCK_BYTES},
     checksum,
     index::Table,
     layout::WORD,
@@ -156,6 +156,22 @@ impl Objects for MappedStore {
             keys.clone().for_each(|key| table.prefetch(memory, key.hash()));
             for slot in keys.filter_map(|key| Table::first(memory, table.home(memory, key.hash()), key.hash())) {
                 memory.prefetch(slot.block_at(), EXPECTED_BYTES);
+            }
+        });
+    }
+
+    /// A commit reads its slot, its new block and the replaced one, which may all have left the cache during the round trip.
+    #[inline]
+    fn prefetch_commits(&self, writes: impl Iterator<Item = (Hint, Option<Place>)> + Clone) {
+        self.memory.with_alias(|memory| {
+            for (hint, place) in writes.clone() {
+                memory.prefetch(hint.at as usize * WORD, 1);
+                if let Some(Place(block_at)) = place {
+                    memory.prefetch(block_at as usize, HEAD_BYTES);
+                }
+            }
+            for slot in writes.filter_map(|(hint, _)| self.index.slot_at(memory, hint)) {
+                memory.prefetch(slot.block_at(), 1);
             }
         });
     }
