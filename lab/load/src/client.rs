@@ -223,9 +223,12 @@ impl Client {
             format!("{:0width$}", u128::from(self.writes) * 100_000 + self.number as u128, width = options.value_bytes)
         });
         let value = write.as_ref().map_or(self.value.as_slice(), |text| text.as_bytes());
-        let leaders = &self.shared.options.leaders;
-        let leader = (!leaders.is_empty()).then(|| leaders[usize::from(name.star(leaders.len() as u16).0)]);
-        self.connections.for_writes(leader).queue_set(slot as u64, &name, value, request_id);
+        let target = match options.leaders.len() {
+            0 => None,
+            _ if options.rotates => Some((self.number + self.writes as usize) % options.targets.len()),
+            stars => Some(options.leaders[usize::from(name.star(stars as u16).0)]),
+        };
+        self.connections.for_writes(target).queue_set(slot as u64, &name, value, request_id);
         self.window[slot] = Some(UnderWay { key, write, is_read: false, number, due, call });
         true
     }

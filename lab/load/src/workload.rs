@@ -34,9 +34,11 @@ pub struct Options {
     pub security: Security,
     /// The servers; client `i` talks to server `i % targets`.
     pub targets: Vec<Target>,
-    /// For each star the target that leads it, where clients send each write there, as `StarClient` does;
+    /// For each star the target that leads it, where clients send each write there, as `StarClient` does with small values;
     /// then every client has a connection to every target. Empty: to the client's own target.
     pub leaders: Vec<usize>,
+    /// Whether each client writes to all targets in turn instead, as `StarClient` does with large values. It needs `leaders`.
+    pub rotates: bool,
     /// Servers of the system: at least those that the load goes to.
     pub servers: usize,
     /// The processes of the servers, and of what belongs to them, where they run on this machine: their use of the processor is counted.

@@ -86,6 +86,7 @@ fn options(addr: SocketAddr, rate: Option<f64>) -> Options {
         security: Security::None,
         targets: vec![Target { addr: addr.to_string(), store: None }],
         leaders: Vec::new(),
+        rotates: false,
         servers: 1,
         pids: Vec::new(),
         clients: 4,

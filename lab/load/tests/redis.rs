@@ -33,6 +33,7 @@ fn options() -> Options {
         security: Security::None,
         targets: Vec::new(),
         leaders: Vec::new(),
+        rotates: false,
         servers: 2,
         pids: Vec::new(),
         clients: 2,

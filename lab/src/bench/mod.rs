@@ -189,12 +189,17 @@ enum DistributionArg {
 /// Which server the load sends a write to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum WritesTo {
-    /// Like Star's clients: the key's leader
+    /// Like Star's clients: the key's leader, or for values over 4 KiB all servers in turn
     Auto,
     /// The key's leader; each client connects to every server
     Leader,
     /// The server that the client is connected to, leader or not
     Any,
+}
+
+/// Returns whether Star's clients send values of this length to all servers in turn, and not to the leader.
+pub(crate) fn is_large(value_bytes: usize) -> bool {
+    value_bytes > star::StarClient::LEADER_VALUE_BYTES_MAX
 }
 
 fn seconds(text: &str) -> Result<f64, String> {
@@ -381,6 +386,7 @@ async fn measure(
     };
     if args.writes_to == WritesTo::Leader || (args.writes_to == WritesTo::Auto && args.read_share < 1.0) {
         options.leaders = leaders(cluster, &options.targets);
+        options.rotates = args.writes_to == WritesTo::Auto && is_large(args.value_size);
     }
     if output::stderr_is_terminal() {
         let whose = if own.is_some() { "a temporary cluster" } else { "the running cluster" };
@@ -422,6 +428,7 @@ fn options(args: &BenchArgs, targets: Vec<Target>) -> Options {
         pids: Vec::new(),
         targets,
         leaders: Vec::new(),
+        rotates: false,
         clients: args.clients,
         pipeline: args.pipeline,
         rate: args.rate,

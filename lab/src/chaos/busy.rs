@@ -97,6 +97,7 @@ impl Saturation {
             security,
             targets: servers.iter().map(|server| Target { addr: server.addr.clone(), store: None }).collect(),
             leaders: Vec::new(),
+            rotates: false,
             pids: Vec::new(),
             servers: servers.len(),
             clients: 16,

@@ -15,6 +15,8 @@ pub(super) enum Placement {
     Nearest,
     /// All go to the leader, as for clients that are nearest to it. This is the counterpart of CRAQ's `tail`.
     Hub,
+    /// Each client's writes go to all servers in turn, as Star's clients send large values.
+    Rotating,
 }
 
 /// A variant of a system. In JSON it is one field of its cell.
@@ -33,6 +35,7 @@ impl Layout {
             Self::Star(Placement::Leader) => "leader",
             Self::Star(Placement::Nearest) => "nearest",
             Self::Star(Placement::Hub) => "hub",
+            Self::Star(Placement::Rotating) => "rotating",
         }
     }
 }

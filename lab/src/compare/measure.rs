@@ -249,6 +249,15 @@ struct Routes<'a> {
     targets: &'a [Target],
     /// The target for the writes of each star or chain. It is empty if each client writes to its own server.
     leaders: &'a [usize],
+    /// Whether the writes go to all targets in turn instead.
+    rotates: bool,
+}
+
+impl<'a> Routes<'a> {
+    /// Creates routes on which each client uses only its own server.
+    fn nearest(targets: &'a [Target]) -> Self {
+        Self { targets, leaders: &[], rotates: false }
+    }
 }
 
 /// Where the loads go.
@@ -286,20 +295,22 @@ impl Place {
     fn routes(&self, row: &Row, layout: Option<Layout>) -> Routes<'_> {
         let targets = self.targets(row);
         if row.read_share >= 1.0 || row.at_one_server {
-            return Routes { targets, leaders: &[] };
+            return Routes::nearest(targets);
         }
         let writes_to_leader = match layout {
             // Reads go there too, because only the tail reads a dirty key without a message.
-            Some(Layout::Craq(CraqLayout::Tail)) => return Routes { targets: &targets[..1], leaders: &[] },
-            Some(Layout::Star(Placement::Hub)) => {
-                return Routes { targets: &targets[targets.len() - 1..], leaders: &[] };
-            }
+            Some(Layout::Craq(CraqLayout::Tail)) => return Routes::nearest(&targets[..1]),
+            Some(Layout::Star(Placement::Hub)) => return Routes::nearest(&targets[targets.len() - 1..]),
             // A lone client's own node is the tail, which has its own layout.
             Some(Layout::Craq(layout)) => layout.writes_to_head() || row.clients == 1,
             Some(Layout::Star(Placement::Nearest)) => false,
-            Some(Layout::Star(Placement::Leader)) | None => true,
+            Some(Layout::Star(Placement::Leader | Placement::Rotating)) | None => true,
         };
-        Routes { targets, leaders: if writes_to_leader { &self.leaders } else { &[] } }
+        let rotates = match layout {
+            Some(layout) => layout == Layout::Star(Placement::Rotating),
+            None => self.system == System::Star && bench::is_large(row.value_bytes),
+        };
+        Routes { targets, leaders: if writes_to_leader { &self.leaders } else { &[] }, rotates }
     }
 }
 
@@ -337,6 +348,7 @@ fn options(load: &Load<'_>, row: &Row, place: &Place, layout: Option<Layout>) ->
         security: place.security.clone(),
         targets: routes.targets.to_vec(),
         leaders: routes.leaders.to_vec(),
+        rotates: routes.rotates,
         servers: load.hosts.len(),
         pids: place.pids.clone(),
         clients: row.clients,
@@ -400,9 +412,10 @@ mod tests {
             leaders: vec![2],
             has_journal: false,
         };
-        let to_leader = Routes { targets: &tcp, leaders: &[2] };
-        let to_nearest = Routes { targets: &tcp, leaders: &[] };
-        let to_tail = Routes { targets: &tcp[..1], leaders: &[] };
+        let to_leader = Routes { targets: &tcp, leaders: &[2], rotates: false };
+        let to_all = Routes { rotates: true, ..to_leader };
+        let to_nearest = Routes::nearest(&tcp);
+        let to_tail = Routes::nearest(&tcp[..1]);
         let mixed = Row { read_share: 0.5, ..SET_256 };
         for (layout, expected) in [
             (Layout::Craq(CraqLayout::Single), &to_leader),
@@ -410,13 +423,18 @@ mod tests {
             (Layout::Craq(CraqLayout::Tail), &to_tail),
             (Layout::Star(Placement::Leader), &to_leader),
             (Layout::Star(Placement::Nearest), &to_nearest),
-            (Layout::Star(Placement::Hub), &Routes { targets: &tcp[2..], leaders: &[] }),
+            (Layout::Star(Placement::Hub), &Routes::nearest(&tcp[2..])),
+            (Layout::Star(Placement::Rotating), &to_all),
         ] {
             assert_eq!(&place.routes(&mixed, Some(layout)), expected, "{layout:?}");
             assert_eq!(place.routes(&Row { read_share: 1.0, ..mixed }, Some(layout)), to_nearest, "{layout:?}");
         }
         let lone = place.routes(&ROWS[0], Some(Layout::Craq(CraqLayout::Nearest)));
         assert_eq!(lone, to_leader, "the layout `tail` has the other case");
+
+        let star = Place { system: System::Star, ..place };
+        assert_eq!(star.routes(&Row { value_bytes: 4096, ..SET_64 }, None), to_leader);
+        assert_eq!(star.routes(&Row { value_bytes: 4097, ..SET_64 }, None), to_all, "as Star's own clients do");
     }
 
     #[test]

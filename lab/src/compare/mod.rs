@@ -51,8 +51,8 @@ Examples:
                                                    the same on rate-limited links
   star compare --systems star,craq --virtual-time  the same with a modelled machine for each server
 Without --synced, Star runs without a journal, as Redis and CRAQ do.
-Clients write to the key's leader. Beside CRAQ, Star counts with its best placement: that, all requests at each client's `nearest`
-server, or all at the leader (`hub`).
+Like Star's own, clients write small values to the key's `leader`, and large ones to all servers in turn (`rotating`). Beside CRAQ,
+Star counts with its best placement: one of those, all requests at each client's `nearest` server, or all at the leader (`hub`).
 All systems run on temporary servers, and each gets one slice of load in each round. A row is repeated until the 95 % interval
 of each ratio is within 10 %. The tables say where it is not. Rates are medians, and a ratio is the geometric mean of each
 round's ratio, so the two can disagree within the interval. `leader / tail` names Star's placement and CRAQ's layout.

@@ -3,7 +3,7 @@
 use star_bench::Distribution;
 
 use super::layout::Placement;
-use crate::bench::SystemArg;
+use crate::bench::{SystemArg, is_large};
 
 /// One load.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -105,6 +105,8 @@ impl Row {
             &[Placement::Nearest]
         } else if self.read_share > 0.0 {
             &[Placement::Leader, Placement::Nearest, Placement::Hub]
+        } else if is_large(self.value_bytes) {
+            &[Placement::Leader, Placement::Nearest, Placement::Rotating]
         } else {
             &[Placement::Leader, Placement::Nearest]
         }
