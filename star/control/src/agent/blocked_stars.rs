@@ -7,14 +7,14 @@ use std::{
 };
 
 use star_core::{
-    ids::{ServerId, StarId},
+    ids::{Epoch, ServerId, StarId},
     time::Time,
 };
 
 use crate::{
     lease::LeaseConfig,
     plan::{Left, awaited, left},
-    view::ClusterState,
+    view::{ClusterState, View},
 };
 
 /// The number of lease periods that a star must be without a live holder before it is reported.
@@ -27,11 +27,29 @@ const GIVE_UP_AFTER_LEASES: u32 = 8;
 /// The blocked stars, and since when each has been blocked.
 #[derive(Debug, Default)]
 pub(super) struct BlockedStars {
-    since: BTreeMap<StarId, Time>,
+    waits: BTreeMap<StarId, Wait>,
     /// Since when every star has had a running server, as far as [`Self::has_recovered`] has seen.
     served_since: Option<Time>,
     /// The message for the operator; `None` if there is nothing to report.
     pub(super) message: Option<String>,
+}
+
+/// One outage of a shard.
+#[derive(Clone, Copy, Debug)]
+struct Wait {
+    since: Time,
+    /// The latest epoch in which the shard had members.
+    epoch: Epoch,
+}
+
+impl Wait {
+    /// Continues `earlier`, unless the shard has had another view with members. An agent that was paused or cut off may have missed a
+    /// recovery, and the servers of the new outage must get their whole time to return.
+    fn new(now: Time, view: &View, earlier: Option<Self>) -> Self {
+        let views = view.past.iter().map(|past| (past.epoch, &past.members)).chain([(view.epoch, &view.members)]);
+        let epoch = views.filter(|(_, members)| !members.is_empty()).map(|(epoch, _)| epoch).max().unwrap_or_default();
+        earlier.filter(|earlier| earlier.epoch >= epoch).unwrap_or(Self { since: now, epoch })
+    }
 }
 
 /// The reason why a star is blocked.
@@ -92,10 +110,11 @@ impl BlockedStars {
         let blocked: Vec<(StarId, Cause)> = (0..state.stars.len())
             .filter_map(|star| Some((state.stars[star].star, Cause::of(state, star, alive)?)))
             .collect();
-        self.since = blocked.iter().map(|(star, _)| (*star, self.since.get(star).copied().unwrap_or(now))).collect();
+        let wait = |star: StarId| Wait::new(now, &state.stars[usize::from(star.0)], self.waits.get(&star).copied());
+        self.waits = blocked.iter().map(|(star, _)| (*star, wait(*star))).collect();
         let mut due: BTreeMap<Cause, Vec<String>> = BTreeMap::new();
         for (star, cause) in
-            blocked.into_iter().filter(|(star, _)| now.since(self.since[star]) >= ttl * REPORT_AFTER_LEASES)
+            blocked.into_iter().filter(|(star, _)| now.since(self.waits[star].since) >= ttl * REPORT_AFTER_LEASES)
         {
             due.entry(cause).or_default().push(star.to_string());
         }
@@ -116,13 +135,51 @@ impl BlockedStars {
         alive: &BTreeSet<ServerId>,
     ) -> bool {
         let is_served =
-            self.since.is_empty() && state.stars.iter().all(|view| view.serving().any(|id| alive.contains(&id)));
+            self.waits.is_empty() && state.stars.iter().all(|view| view.serving().any(|id| alive.contains(&id)));
         self.served_since = is_served.then(|| self.served_since.unwrap_or(now));
         self.served_since.is_some_and(|since| now.since(since) >= ttl * GIVE_UP_AFTER_LEASES)
     }
 
     /// Returns whether some star has been blocked for [`GIVE_UP_AFTER_LEASES`] lease periods.
     pub(super) fn has_timed_out(&self, now: Time, lease: &LeaseConfig) -> bool {
-        self.since.values().any(|since| now.since(*since) >= lease.ttl * GIVE_UP_AFTER_LEASES)
+        self.waits.values().any(|wait| now.since(wait.since) >= lease.ttl * GIVE_UP_AFTER_LEASES)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        plan::chronicled,
+        view::{Held, ServerRecord},
+    };
+
+    const HOLDER: ServerId = ServerId(0);
+
+    /// Returns whether the wait ends after eight leases, if the agent then sees the next view, which has these members.
+    fn times_out_with(members: &[ServerId]) -> bool {
+        let lease = LeaseConfig::default();
+        let mut first = ClusterState::new("test", 1);
+        first.servers.push(ServerRecord { id: HOLDER, journals: true, durable: true, ..ServerRecord::default() });
+        first.stars[0] = View { epoch: Epoch(1), founded: Epoch(1), members: vec![HOLDER], ..first.stars[0].clone() };
+        let mut next = first.clone();
+        next.stars[0].epoch = Epoch(2);
+        next.stars[0].members = members.to_vec();
+        let mut next = chronicled(&first, next);
+        next.stars[0].last_holders = vec![HOLDER];
+        next.servers[0].held.insert(StarId(0), Held::default());
+
+        let mut blocked = BlockedStars::default();
+        blocked.update(Time::ZERO, lease.ttl, &first, &BTreeSet::new());
+        let timeout = lease.ttl * GIVE_UP_AFTER_LEASES;
+        blocked.update(Time::ZERO + timeout, lease.ttl, &next, &BTreeSet::new());
+        assert!(blocked.has_timed_out(Time::ZERO + 2 * timeout, &lease), "the shard is blocked in both views");
+        blocked.has_timed_out(Time::ZERO + timeout, &lease)
+    }
+
+    #[test]
+    fn an_agent_that_has_missed_a_recovery_waits_again_before_it_discards_data() {
+        assert!(!times_out_with(&[HOLDER]));
+        assert!(times_out_with(&[]), "a view without members ends no outage");
     }
 }
