@@ -267,6 +267,15 @@ impl Plane {
         if let Some(name) = unleased.iter().find(|name| leased(name)) {
             return CasOutcome::Leased(name.clone());
         }
+        // The proof of a rollback raises the older document's revision. So a write in flight that is based on the latest document can
+        // succeed, and then restores that.
+        let is_restored = |(revision, latest): &mut (Revision, Arc<ClusterState>)| {
+            expected >= *revision && after.rollback.is_none() && after.check_follows(latest).is_ok()
+        };
+        if let Some((_, latest)) = self.lost.take_if(is_restored) {
+            self.state = latest;
+            self.remembered_at = Some(now);
+        }
         self.now_is(Arc::clone(after));
         CasOutcome::Done(self.revision)
     }
@@ -307,4 +316,32 @@ pub(crate) fn server_record(id: ServerId, incarnation: Incarnation, journals: bo
 
 pub(crate) fn server_name(id: ServerId) -> String {
     char::from_u32(u32::from(b'a') + u32::from(id.0)).map_or_else(|| format!("s{id}"), String::from)
+}
+
+#[cfg(test)]
+mod tests {
+    use star_core::ids::Epoch;
+
+    use super::*;
+
+    #[test]
+    fn a_write_that_restores_the_latest_document_is_not_undone_when_the_fault_ends() {
+        let mut plane = Plane::new(2, 1, 1, true);
+        let in_epoch = |plane: &Plane, epoch| {
+            let mut state = plane.state().clone();
+            state.stars[0].epoch = Epoch(epoch);
+            state
+        };
+        plane.change(in_epoch(&plane, 1));
+        let (latest, _) = plane.document();
+        let in_flight = Arc::new(in_epoch(&plane, 2));
+        assert!(plane.lose_memory(0, latest, Some(0)));
+        let (older, shown) = plane.document();
+        let proof = Arc::new(ClusterState { rollback: Some("older".into()), ..ClusterState::clone(&shown) });
+        assert_eq!(plane.compare_and_set(0, older, &proof, &[], |_| true), CasOutcome::Done(latest));
+        assert!(plane.has_lost_memory());
+        assert_eq!(plane.compare_and_set(0, latest, &in_flight, &[], |_| true), CasOutcome::Done(latest.next()));
+        plane.remember(1);
+        assert_eq!(plane.document().1, in_flight);
+    }
 }
