@@ -60,7 +60,7 @@ pub struct JournalUsage {
     pub is_slow: bool,
     /// Objects whose values are damaged on this disk, and not repaired yet.
     pub damaged_values: u64,
-    /// Files of the log and snapshots that are damaged, and not replaced yet.
+    /// Files of the log and snapshots that are damaged or reference a damaged copy of a repaired value, and are not replaced yet.
     pub damaged_files: u64,
     /// Values and files that were repaired since the server started.
     pub repairs: u64,

@@ -61,11 +61,12 @@ fn data_directory(place: &Place, disk: &str, server: &str) -> PathBuf {
 }
 
 fn wait_until_repaired(place: &Place) {
-    wait_until("no value is damaged", || {
+    wait_until("nothing is damaged", || {
         pause();
         place.addrs.iter().all(|addr| {
             let status = Wire::ask_once(addr, &json!({"type": "STATUS"}));
-            status.is_some_and(|status| status["server"]["journal"]["damaged_values"] == 0)
+            let kinds = ["damaged_values", "damaged_files"];
+            status.is_some_and(|status| kinds.iter().all(|kind| status["server"]["journal"][kind] == 0))
         })
     });
 }

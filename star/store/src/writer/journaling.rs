@@ -297,7 +297,7 @@ impl store::Journal for MappedStore {
     fn journal_usage(&self) -> Option<JournalUsage> {
         let mut usage = self.journaling.as_ref()?.engine.usage();
         usage.damaged_values = self.tiering.faults.damaged_count();
-        usage.damaged_files += self.cold.damaged_stars().count() as u64;
+        usage.damaged_files += self.cold.damaged_stars().count() as u64 + self.outdated_snapshots();
         usage.repairs += self.tiering.faults.repairs;
         self.tiering.scrubber.report(&mut usage);
         Some(usage)

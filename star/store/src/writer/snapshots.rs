@@ -137,6 +137,15 @@ impl MappedStore {
         }
     }
 
+    /// Counts the stars whose snapshots still reference the damaged copy of a repaired value. A restart would lose those repairs.
+    pub(super) fn outdated_snapshots(&self) -> u64 {
+        let Some(journaling) = self.journaling.as_ref().filter(|journaling| !journaling.is_idle) else { return 0 };
+        // The journal's other requests are the server's own.
+        let is_requested = |star| !self.requested.contains(&star) && !journaling.engine.has_requested_snapshot(star);
+        let stars = (0..self.geometry.stars).map(StarId).filter(|star| !self.suspended.contains(star));
+        stars.filter(|star| self.tiering.faults.needs_snapshot(*star) || is_requested(*star)).count() as u64
+    }
+
     /// Estimates the file size of one star's snapshot.
     pub(super) fn snapshot_bytes_estimate(&self) -> u64 {
         let block_bytes = self.allocator.used_bytes().saturating_sub(self.tiering.large_bytes);

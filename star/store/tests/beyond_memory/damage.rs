@@ -91,7 +91,9 @@ fn a_damaged_value_is_marked_and_its_repair_survives_a_restart() {
     assert!(repair(&mut server, &key));
     assert!(server.store.take_fetched().contains(&key));
     assert_eq!((usage(&server).damaged_values, usage(&server).repairs), (0, 1));
-    await_snapshot(&mut server, &key, &before);
+    assert_eq!(usage(&server).damaged_files, 1, "a restart would lose the repair");
+    server.idle_until("the repair is durable", |server| usage(server).damaged_files == 0);
+    assert_ne!(snapshot_of(&server, &key), before);
     server.stop().start().read_all();
 }
 

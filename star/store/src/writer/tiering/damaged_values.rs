@@ -105,7 +105,12 @@ impl Faults {
 
     /// Returns whether all damage of a star is marked, and a snapshot is requested for all its repairs.
     pub(crate) fn is_current(&self, star: StarId) -> bool {
-        self.marking.is_none() && !self.outdated_snapshots.contains(&star)
+        self.marking.is_none() && !self.needs_snapshot(star)
+    }
+
+    /// Returns whether a star has repairs for which no snapshot is requested yet.
+    pub(crate) fn needs_snapshot(&self, star: StarId) -> bool {
+        self.outdated_snapshots.contains(&star)
     }
 
     /// Returns the stars that are to get a snapshot now, because theirs is outdated. Only those that are `is_free` do.
