@@ -9,7 +9,7 @@ use star_core::{
 
 use crate::subject::Glance;
 
-/// The epochs in which a shard was created and last resumed. Only seqs of one history compare.
+/// The epochs in which a shard was created and last resumed.
 type History = (Epoch, Epoch);
 
 /// One server's copy of one shard.
@@ -68,11 +68,42 @@ impl TwoCopies {
 
     fn check(&self, star: StarId, event: &str) -> Result<(), String> {
         let (history, seq) = self.acknowledged.get(&star).copied().unwrap_or_default();
-        let has_write = |holding: &Holding| holding.history == history && holding.counted >= seq;
+        // A shard that resumes continues the seqs of the copy that it resumes from.
+        let has_write = |holding: &Holding| {
+            holding.history.0 == history.0 && holding.history.1 >= history.1 && holding.counted >= seq
+        };
         let copies = self.holdings.iter().filter(|((of, _), holding)| *of == star && has_write(holding)).count();
         if copies < 2 {
             return Err(format!("two copies: {event} seq {seq} of shard {star}, which one lost disk would lose"));
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Servers 0 and 1 have an acknowledged write. The shard resumes at `resumed_at` on two other servers, and server 0 discards its copy.
+    fn discard_after_a_resumption(resumed_at: u64) -> Result<(), String> {
+        let copy = |resumed, seq| Glance {
+            founded: Epoch(1),
+            resumed: Epoch(resumed),
+            ready: Seq(seq),
+            committed: Seq(seq),
+            ..Glance::default()
+        };
+        let mut check = TwoCopies::default();
+        let at = |server| (StarId(0), ServerId(server));
+        (0..2).try_for_each(|server| check.observe(at(server), 1, &copy(0, 7), false))?;
+        check.acknowledge(StarId(0), ServerId(0), &copy(0, 7))?;
+        (2..4).try_for_each(|server| check.observe(at(server), 1, &copy(5, resumed_at), false))?;
+        check.observe(at(0), 1, &copy(0, 0), false)
+    }
+
+    #[test]
+    fn copies_of_a_resumed_shard_count_if_they_have_the_write() {
+        assert_eq!(discard_after_a_resumption(7), Ok(()));
+        assert!(discard_after_a_resumption(6).unwrap_err().contains("server 0 discards seq 7"));
     }
 }
