@@ -9,7 +9,8 @@ use bytes::Bytes;
 
 use crate::{
     damage::CopyReport,
-    ids::{Epoch, Incarnation, ServerId, StarId},
+    ids::{Epoch, Incarnation, Seq, ServerId, StarId},
+    key::Key,
     memory::LargeResponse,
     message::{Request, ResponseBody, Wire},
     time::Time,
@@ -23,6 +24,15 @@ pub struct Token {
     pub connection: u64,
     /// The request on that connection.
     pub request: u64,
+}
+
+/// A write's place in the order of its shard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Position {
+    /// The shard.
+    pub star: StarId,
+    /// The write's sequence number.
+    pub seq: Seq,
 }
 
 /// A star (shard) that a server tries to join without progress.
@@ -115,6 +125,17 @@ pub trait Protocol {
 
     /// These inputs come next, together: whatever makes their steps faster may be done. Changes nothing.
     fn expect(&self, _inputs: &[Input<Self::Message, Self::Control>]) {}
+
+    /// Returns the position of the write that the last step has started, if this server has ordered it and will decide its commit.
+    fn position_of(&self, _token: Token, _key: &Key) -> Option<Position> {
+        None
+    }
+
+    /// Lets the next write of a key commit no sooner than an earlier write, unless that one gets an error. Returns false if this server
+    /// cannot promise that.
+    fn commit_after(&mut self, _now: Time, _earlier: Position, _key: &Key) -> bool {
+        false
+    }
 
     /// Returns whether the protocol is idle, and needs a tick only once in [`IDLE_TICK`]. A driver asks again after each input.
     fn may_skip_ticks(&self) -> bool {

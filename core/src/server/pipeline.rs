@@ -1,12 +1,11 @@
 //! Lets a JSON client's consecutive writes be in flight together, so that they share their messages and syncs.
 //!
-//! No protocol promises an order for concurrent writes. So a group has only writes whose outcomes cannot depend on each other, and the
-//! connection's next request waits for all of them. JSON responses have no ids, so they are put in the order of the requests.
+//! The protocol commits such a group in its order, and the connection's next request waits for all of them. JSON responses have no ids, so
+//! they are put in the order of the requests.
 
 use std::collections::VecDeque;
 
 use crate::{
-    collections::Set,
     key::Key,
     message::{ObjectRequest, Request, RequestBody, ResponseBody, json},
     replication::requests::charged_bytes,
@@ -15,33 +14,26 @@ use crate::{
 /// The most that a group is charged against the buffer limit, so that a pipeline does not overload the server.
 pub(super) const GROUP_BYTES_MAX: usize = 1 << 20;
 
-/// Writes that may be in flight together: either sets or deletes, and all of different keys.
+/// Writes that may be in flight together: either sets or deletes, each of one key.
 #[derive(Debug, Default)]
 pub(super) struct WriteGroup {
-    keys: Set<Key>,
     /// A set may need the space that a delete frees, and a delete may remove the original of a copy.
     has_deletes: Option<bool>,
     charged_bytes: u64,
 }
 
 impl WriteGroup {
-    /// Adds a request. After `false`, it has not joined, and no later one may.
-    pub(super) fn admit(&mut self, request: &Request) -> bool {
-        let is_delete = matches!(request.body, RequestBody::Delete { .. });
-        let mut add = |key: &Key| {
-            self.charged_bytes += charged_bytes(key.len() as u32);
-            self.keys.insert(key.clone())
+    /// Adds a request, and returns its key. After `None`, it has not joined, and no later one may.
+    pub(super) fn admit(&mut self, request: &Request) -> Option<Key> {
+        let (key, is_delete) = match &request.body {
+            RequestBody::Set { key, .. } => (key, false),
+            RequestBody::Delete { key, .. } => (key, true),
+            RequestBody::Object(request) if let ObjectRequest::Put { key, .. } = &**request => (key, false),
+            _ => return None,
         };
-        let is_independent = match &request.body {
-            RequestBody::Set { key, .. } | RequestBody::Delete { key, .. } => add(key),
-            RequestBody::SetMany { entries, .. } => entries.iter().all(|entry| add(&entry.key)),
-            RequestBody::Object(request) => matches!(&**request, ObjectRequest::Put { key, .. } if add(key)),
-            _ => false,
-        };
-        self.charged_bytes += request.value.len() as u64;
-        is_independent
-            && *self.has_deletes.get_or_insert(is_delete) == is_delete
-            && self.charged_bytes <= GROUP_BYTES_MAX as u64
+        self.charged_bytes += charged_bytes(key.len() as u32) + request.value.len() as u64;
+        let fits = self.charged_bytes <= GROUP_BYTES_MAX as u64;
+        (fits && *self.has_deletes.get_or_insert(is_delete) == is_delete).then(|| key.clone())
     }
 }
 
@@ -53,8 +45,10 @@ pub(super) struct OrderedResponses {
 }
 
 impl OrderedResponses {
-    pub(super) fn new(requests: usize) -> Self {
-        Self { first_id: 0, waiting: vec![None; requests].into() }
+    /// Awaits one more response, and returns the id of its request.
+    pub(super) fn push(&mut self) -> u64 {
+        self.waiting.push_back(None);
+        self.first_id + self.waiting.len() as u64 - 1
     }
 
     /// Returns the id of the first request without a response, while a group is in flight.

@@ -7,7 +7,7 @@ use star_core::{
 
 use super::{
     catch_up::{Retention, changes_retained},
-    config::Bug,
+    config::{Bug, NodeConfig},
     context::{Context, Io},
     invariants::Invariant,
     journal::JournalBug,
@@ -119,26 +119,29 @@ impl Replica {
         }
     }
 
-    /// At the leader: commits what every member has acked.
+    /// At the leader: commits what every member has acked, up to the shard's first [barrier](super::commit_order).
     #[inline]
-    fn advance_committed(&mut self, cx: &mut Context<'_, impl Io>) {
-        if !self.installed || !self.view.is_leader() {
-            return;
+    pub(crate) fn advance_committed(&mut self, cx: &mut Context<'_, impl Io>) {
+        let seq = self.committable(cx.config);
+        if seq > self.order.committed() {
+            self.commit_to(cx, cx.shared.barriers.limit(self.star).map_or(seq, |limit| limit.min(seq)));
         }
-        let own = if cx.config.has_bug(JournalBug::OwnAckBeforeSync) {
-            self.order.ready()
-        } else {
-            self.ackable_seq(cx.config)
-        };
-        let mut seq = self.followers.acked_by_all(own);
-        if cx.config.has_bug(Bug::MajorityCommits) {
+    }
+
+    /// Returns the seq that every member has acked in this epoch, at the leader, and 0 elsewhere.
+    #[inline]
+    pub(crate) fn committable(&self, config: &NodeConfig) -> Seq {
+        if !self.installed || !self.view.is_leader() {
+            return Seq(0);
+        }
+        let own =
+            if config.has_bug(JournalBug::OwnAckBeforeSync) { self.order.ready() } else { self.ackable_seq(config) };
+        if config.has_bug(Bug::MajorityCommits) {
             let mut acks: Vec<Seq> = self.followers.acks().map(|(_, acked)| acked).chain([own]).collect();
             acks.sort_unstable();
-            seq = acks[acks.len() / 2];
+            return acks[acks.len() / 2];
         }
-        if seq > self.order.committed() {
-            self.commit_to(cx, seq);
-        }
+        self.followers.acked_by_all(own)
     }
 
     /// Applies the writes up to `seq`, which this server holds and every member has, in order.

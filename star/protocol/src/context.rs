@@ -20,6 +20,7 @@ use star_core::{
 
 use super::{
     catch_up::{CopyPace, LargePartQueue},
+    commit_order::Barriers,
     config::NodeConfig,
     idle::Activity,
     invariants::Violation,
@@ -97,6 +98,7 @@ pub(crate) struct Shared {
     pub(crate) last_write: u64,
     pub(crate) own: OwnWrites,
     pub(crate) write_queue: WriteQueue,
+    pub(crate) barriers: Barriers,
     pub(crate) overload: OverloadDetector,
     /// Bytes of values that this server has stamped, as the leader of stars, and not applied.
     pub(crate) promised_bytes: u64,

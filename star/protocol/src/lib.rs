@@ -15,6 +15,7 @@ mod catch_up;
 mod chain;
 mod cold_keys;
 mod commit;
+mod commit_order;
 pub mod config;
 mod context;
 mod hosted;

@@ -10,7 +10,7 @@ use star_core::{
     key::Key,
     message::{Condition, ObjectRequest, RequestBody, ResponseBody},
     note::cluster_mark,
-    protocol::{Effects, Input, Load, Protocol, Token},
+    protocol::{Effects, Input, Load, Position, Protocol, Token},
     replication::{
         gather::Gathers,
         lists::List,
@@ -187,6 +187,7 @@ impl<S: Store> StarNode<S> {
                         replica.adopt(&mut cx, view);
                         replica.verify(cx.shared);
                     }
+                    self.review_barriers(effects);
                     self.shared.journal.cluster(&cluster);
                     self.shared.probes.set_cluster(&cluster, self.config.me);
                     self.choose_clocks();
@@ -365,6 +366,7 @@ impl<S: Store> Protocol for StarNode<S> {
             Input::Tick => {
                 self.each_replica(effects, |replica, cx| replica.on_tick(cx));
                 self.expire_queued_writes(effects);
+                self.review_barriers(effects);
                 self.shared.overload.on_tick(now);
                 self.watch_links(effects);
                 self.send_probes(effects);
@@ -383,6 +385,21 @@ impl<S: Store> Protocol for StarNode<S> {
 
     fn expect(&self, inputs: &[Input<Message, Control>]) {
         self.store.expect(inputs.iter().filter_map(key_of));
+    }
+
+    fn position_of(&self, token: Token, key: &Key) -> Option<Position> {
+        let Replica { star, view, order, buffer, .. } = &self.replicas[usize::from(key.star(self.config.stars).0)];
+        let write = buffer.get(&order.get(order.last())?.write)?;
+        (view.is_leader() && write.asker == Some(Asker::Client(token)))
+            .then(|| Position { star: *star, seq: order.last() })
+    }
+
+    fn commit_after(&mut self, now: Time, earlier: Position, key: &Key) -> bool {
+        let Replica { star, view, order, .. } = &self.replicas[usize::from(key.star(self.config.stars).0)];
+        if view.is_leader() {
+            self.shared.barriers.push(now, Position { star: *star, seq: order.last() }, earlier);
+        }
+        view.is_leader()
     }
 
     fn violated_invariant(&self) -> Option<&dyn std::error::Error> {
@@ -417,6 +434,7 @@ impl<S: Store> Protocol for StarNode<S> {
         loop {
             self.poll_synced(effects);
             self.take_fetched(effects);
+            self.lift_barriers(effects);
             if self.shared.repair_pass.is_due {
                 self.repair_values(effects);
             }

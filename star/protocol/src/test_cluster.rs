@@ -1,11 +1,12 @@
-//! A scripted cluster with one star, whose messages are counted. It is for the tests of this crate.
+//! A scripted cluster whose messages are counted. It is for the tests of this crate.
 
 use std::{collections::VecDeque, time::Duration};
 
 use bytes::Bytes;
 use star_core::{
     ClusterState, View,
-    ids::{Epoch, Incarnation, RequestId, ServerId},
+    error::ErrorCode,
+    ids::{Epoch, Incarnation, RequestId, ServerId, StarId},
     key::Key,
     message::{Condition, Request, RequestBody, ResponseBody},
     protocol::{Effects, Input, Protocol, TICK_MS, Token},
@@ -18,7 +19,8 @@ use crate::{Control, Message, NodeConfig, StarNode};
 
 pub(crate) struct Cluster {
     pub(crate) nodes: Vec<StarNode<MemoryStore>>,
-
+    /// The leader of the next views.
+    pub(crate) leader: ServerId,
     pub(crate) now: Time,
     /// Senders, receivers and messages, in the order of sending.
     pub(crate) in_flight: VecDeque<(u16, u16, Message)>,
@@ -27,6 +29,8 @@ pub(crate) struct Cluster {
     /// The links of all delivered messages.
     pub(crate) delivered: Vec<(u16, u16)>,
     pub(crate) written: usize,
+    /// How many writes have ended with an unknown outcome.
+    pub(crate) unfinished: usize,
     /// How many reads have returned a value.
     pub(crate) values_read: usize,
 }
@@ -52,6 +56,7 @@ impl Effects<Message> for Sender<'_> {
         match body {
             ResponseBody::Written { .. } => self.cluster.written += 1,
             ResponseBody::Value { .. } => self.cluster.values_read += 1,
+            ResponseBody::Error(failure) if failure.code == ErrorCode::Unfinished => self.cluster.unfinished += 1,
             _ => panic!("{body:?}"),
         }
     }
@@ -63,17 +68,19 @@ impl Cluster {
         let node = |id: u16| {
             let mut config = NodeConfig::new(ServerId(id), id.to_string(), Incarnation(1), 1);
             configure(&mut config);
-            StarNode::new(config, MemoryStore::new(1, 64 << 20))
+            let store = MemoryStore::new(config.stars, 64 << 20);
+            StarNode::new(config, store)
         };
         let nodes = (0..servers).map(node).collect();
         let mut cluster = Self {
             nodes,
-
+            leader: ServerId(0),
             now: Time::ZERO,
             in_flight: VecDeque::new(),
             deferred: Vec::new(),
             delivered: Vec::new(),
             written: 0,
+            unfinished: 0,
             values_read: 0,
         };
         for id in 0..servers {
@@ -87,7 +94,7 @@ impl Cluster {
     }
 
     pub(crate) fn view(&self, epoch: u64) -> Input<Message, Control> {
-        let mut state = ClusterState::new("test-1", 1);
+        let mut state = ClusterState::new("test-1", self.nodes[0].config().stars);
         let record = |id: u16| ServerRecord {
             id: ServerId(id),
             name: id.to_string(),
@@ -96,8 +103,11 @@ impl Cluster {
             ..ServerRecord::default()
         };
         state.servers = (0..self.nodes.len() as u16).map(record).collect();
-        let members = state.servers.iter().map(|server| server.id).collect();
-        state.stars[0] = View { epoch: Epoch(epoch), founded: Epoch(1), members, ..View::default() };
+        for (star, view) in (0..).map(StarId).zip(&mut state.stars) {
+            let members = state.servers.iter().map(|server| server.id).collect();
+            *view =
+                View { star, epoch: Epoch(epoch), founded: Epoch(1), leader: self.leader, members, ..View::default() };
+        }
         Input::Control(Control::Cluster(state.into()))
     }
 
@@ -118,14 +128,31 @@ impl Cluster {
     }
 
     pub(crate) fn write_bytes(&mut self, origin: u16, count: u64, value_bytes: usize) {
-        let set = |request: u64| {
-            let key = Key::new(format!("{origin}-{request}"));
-            let request_id = RequestId::Unnamed;
-            let body = RequestBody::Set { key, encoding: Encoding::Raw, condition: Condition::Always, request_id };
-            let value = Bytes::from(vec![7; value_bytes]);
-            Input::Request { token: Token { connection: 0, request }, request: Request { body, value } }
-        };
-        self.turn(origin, (0..count).map(set).collect());
+        let write =
+            |request: u64| set(Token { connection: 0, request }, Key::new(format!("{origin}-{request}")), value_bytes);
+        self.turn(origin, (0..count).map(write).collect());
+    }
+
+    /// Starts writes of these keys and sizes in one turn, as a server does for a JSON client. Returns how many it could start.
+    pub(crate) fn pipeline(&mut self, origin: u16, writes: &[(Key, usize)], has_barriers: bool) -> usize {
+        let now = self.now;
+        let mut nodes = std::mem::take(&mut self.nodes);
+        let node = &mut nodes[usize::from(origin)];
+        let mut effects = Sender { id: origin, cluster: self };
+        let mut started = 0;
+        let mut earlier = None;
+        for (request, (key, value_bytes)) in (0..).zip(writes) {
+            if request > 0 && has_barriers && !earlier.is_some_and(|earlier| node.commit_after(now, earlier, key)) {
+                break;
+            }
+            let token = Token { connection: 2, request };
+            node.step(now, set(token, key.clone(), *value_bytes), &mut effects);
+            earlier = node.position_of(token, key);
+            started += 1;
+        }
+        node.end_turn(now, &mut effects);
+        self.nodes = nodes;
+        started
     }
 
     pub(crate) fn write(&mut self, origin: u16, count: u64) {
@@ -160,4 +187,10 @@ impl Cluster {
     pub(crate) fn is_idle(&self) -> bool {
         self.nodes.iter().all(StarNode::is_idle)
     }
+}
+
+fn set(token: Token, key: Key, value_bytes: usize) -> Input<Message, Control> {
+    let request_id = RequestId::Unnamed;
+    let body = RequestBody::Set { key, encoding: Encoding::Raw, condition: Condition::Always, request_id };
+    Input::Request { token, request: Request { body, value: Bytes::from(vec![7; value_bytes]) } }
 }

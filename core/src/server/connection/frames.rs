@@ -4,11 +4,12 @@
 use bytes::Bytes;
 use tracing::{debug, warn};
 
-use super::{Handler, INPUTS_AT_A_TIME, Next};
+use super::{Handler, Next};
 use crate::{
     admission::{PARTS_MAX, refuse_declared_parts},
     error::{ErrorCode, Failure},
     gateways,
+    key::Key,
     message::{
         Asked, Fault, Local, Request, RequestBody, ResponseBody, Wire, decode_set,
         frame::{Frame, FrameError, FrameKind},
@@ -21,7 +22,7 @@ use crate::{
         inbox::Received,
         io::JSON_REQUEST,
         operation::Operation,
-        pipeline::{GROUP_BYTES_MAX, OrderedResponses, WriteGroup},
+        pipeline::{GROUP_BYTES_MAX, WriteGroup},
     },
 };
 
@@ -115,42 +116,47 @@ impl<P: Protocol> Handler<'_, P> {
     }
 
     /// Starts a request, and with a write also those in `rest` that may be in flight with it.
-    fn on_json_request(&mut self, first: Request, rest: &mut &[u8]) -> Next {
-        self.state.load.writes += u64::from(!matches!(first.body, RequestBody::Get { .. }));
+    fn on_json_request(&mut self, mut request: Request, rest: &mut &[u8]) -> Next {
+        self.state.load.writes += u64::from(!matches!(request.body, RequestBody::Get { .. }));
         let mut group = WriteGroup::default();
-        let mut others = Vec::new();
-        if !rest.is_empty() && self.state.io.requests_allowed(self.id) > 0 && group.admit(&first) {
-            let others_max = self.state.io.under_way_max().saturating_sub(1);
-            others.extend(std::iter::from_fn(|| self.next_of_group(&mut group, rest)).take(others_max));
-        }
-        if others.is_empty() {
+        let may_group = !rest.is_empty() && self.state.io.requests_allowed(self.id) > 0;
+        let Some(mut key) = may_group.then(|| group.admit(&request)).flatten() else {
             self.begin_request();
-            return self.submit(JSON_REQUEST, first);
-        }
-        self.with(|connection| connection.ordered = OrderedResponses::new(1 + others.len()));
-        for (id, request) in (0..).zip(std::iter::once(first).chain(others)) {
+            return self.submit(JSON_REQUEST, request);
+        };
+        while let Some(connection) = self.state.io.get(self.id) {
+            let id = connection.ordered.push();
             self.begin_request();
             if self.submit(id, request) == Next::End {
                 return Next::End;
             }
-            if self.reader.inputs.len() == INPUTS_AT_A_TIME {
-                self.step_inputs();
-            }
+            self.step_inputs();
+            let Some(next) = self.next_of_group(&mut group, (id, &key), rest) else { break };
+            (request, key) = next;
         }
         Next::Read
     }
 
-    /// Takes the next frame from `rest` if it joins the group. Any other one, also an invalid one, is parsed again after the group.
-    fn next_of_group(&self, group: &mut WriteGroup, rest: &mut &[u8]) -> Option<Request> {
+    /// Takes the next frame from `rest` if it joins the group, after the write with this id and key. Any other frame, also an invalid
+    /// one, is parsed again after the group.
+    fn next_of_group(
+        &mut self,
+        group: &mut WriteGroup,
+        (id, key): (u64, &Key),
+        rest: &mut &[u8],
+    ) -> Option<(Request, Key)> {
+        let earlier = self.state.protocol.position_of(self.id.token(id), key)?;
         let mut after = *rest;
         let Ok(Some(Frame::Json(text))) = self.reader.decoder.clone().decode_in_place(&mut after) else { return None };
-        if text.len() as u64 > self.shared.limits.escaped_bytes_max.min(GROUP_BYTES_MAX as u64) {
+        let is_short = text.len() as u64 <= self.shared.limits.escaped_bytes_max.min(GROUP_BYTES_MAX as u64);
+        if !is_short || id + 1 >= self.state.io.under_way_max() as u64 {
             return None;
         }
         let Ok(Asked::Request(request)) = self.parse_json(text) else { return None };
-        group.admit(&request).then(|| {
+        let key = group.admit(&request)?;
+        self.state.protocol.commit_after(self.now, earlier, &key).then(|| {
             *rest = after;
-            request
+            (request, key)
         })
     }
 

@@ -38,6 +38,24 @@ def await_writes(address: str) -> None:
     eventually(lambda: {response["status"] for response in pipeline(address, requests)}, {"OK"})
 
 
+def start_three(star: Deployment) -> str:
+    """Starts three servers, waits until no shard changes its members, and returns the leader of all shards."""
+    star.configure("abc")
+    star.start("abc")
+    star.await_ready("abc")
+
+    def leaders() -> set[str | None]:
+        views = json.loads(star.attempt("status", "--json").stdout or "{}").get("stars", [])
+        return {view["leader"] if len(view["members"]) == 3 and not view["joining"] else None for view in views}
+
+    eventually(lambda: len(found := leaders()) == 1 and None not in found)
+    for name in "abc":
+        await_writes(star.addrs[name])
+    (leader,) = leaders()
+    assert leader
+    return leader
+
+
 def test_pipelined_writes_share_their_syncs(star: Deployment) -> None:
     trace = star.directory / "trace"
     star.configure("a")
@@ -62,12 +80,9 @@ def test_pipelined_writes_share_their_syncs(star: Deployment) -> None:
 
 
 def test_pipelined_requests_have_the_results_of_one_at_a_time(star: Deployment) -> None:
-    star.configure("abc")
-    star.start("abc")
-    star.await_ready("abc")
+    start_three(star)
     choices = random.Random(1)
     for name in "abc":
-        await_writes(star.addrs[name])
         values: dict[str, int] = {}
         requests: list[Message] = []
         expected: list[tuple[str, int | None]] = []
@@ -102,3 +117,23 @@ def test_pipelined_requests_have_the_results_of_one_at_a_time(star: Deployment) 
         writes = [responses[number].get("results", [responses[number]])[0] for number in values.values()]
         assert [read["value"] for read in reads] == list(values.values())
         assert [read["version"] for read in reads] == [write["version"] for write in writes]
+
+
+def test_no_server_shows_a_pipelined_pointer_before_its_data(star: Deployment) -> None:
+    start_three(star)
+    for writer, reader in ("ab", "bc", "ca"):
+        requests: list[Message] = []
+        for number in range(150):
+            # From 4 KiB on, a value travels apart from its stamp.
+            requests.append({"type": "SET", "key": f"{writer}/{number}", "value": "x" * (1 << number % 17)})
+            requests.append({"type": "SET", "key": writer, "value": number})
+        with ThreadPoolExecutor(1) as pool:
+            written = pool.submit(pipeline, star.addrs[writer], requests)
+            seen = None
+            while seen != 149:
+                is_done = written.done()
+                seen = json.loads(star.ask(reader, {"type": "GET", "key": writer})).get("value")
+                if seen is not None:
+                    assert json.loads(star.ask(reader, {"type": "GET", "key": f"{writer}/{seen}"}))["status"] == "OK"
+                assert seen == 149 or not is_done
+            assert {response["status"] for response in written.result()} == {"OK"}
