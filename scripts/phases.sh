@@ -82,8 +82,13 @@ report() {
             all_budgets += limit
             if ($1) failed_phases = failed_phases " " name
             else passed_phases++
+            if ($1) failed_tests = failed_tests failed_in_phase
+            failed_in_phase = ""
             tests = 0
             next
+        }
+        /^ +(FAIL|TIMEOUT|SIG[A-Z]+) \[/ || /^(FAILED|ERROR) [^ ]*\.py/ {
+            if (!seen[FILENAME, $0]++) failed_in_phase = failed_in_phase substr($0, 1, 400) "\n"
         }
         /^ +Summary \[/ || /^test result: / || /^[0-9]+ (passed|failed|skipped|error).* in [0-9.]+s/ {
             failures = count("failed") + count("timed") + count("error")
@@ -107,6 +112,7 @@ report() {
         END {
             printf "\n%-28s %8s %8s %8s %7s\n%s", "phase", "elapsed", "CPU", all_budgets ? "budget" : "", "tests", table
             printf "%-28s %6d s %6d s %8s\n\n", "total", elapsed, all_cpu, budget(all_budgets)
+            printf "%s", failed_tests
             if (passed + failed + skipped) printf "total: %d passed, %d failed, %d skipped\n", passed, failed, skipped
             else printf "total: %d of %d phases passed\n", passed_phases, (ARGC - 1) / 2
             if (failed_phases) print "error: these phases failed:" failed_phases

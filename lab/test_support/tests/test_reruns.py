@@ -76,4 +76,5 @@ FURTHER_FAULTS = [
 def test_a_fault_fails_the_gate_and_is_not_run_again(runner: str, name: str, tmp_path: Path) -> None:
     done, runs = run_gate(runner, tmp_path, name)
     assert (done.returncode, runs) == (1, [1])
-    assert "total: 0 passed, 1 failed" in done.stdout
+    before, totals, _ = done.stdout.rpartition("total: 0 passed, 1 failed")
+    assert totals and name in before.splitlines()[-1]
