@@ -417,7 +417,8 @@ def test_a_store_on_a_full_btrfs_takes_overwrites(tmp_path: Path) -> None:
     subprocess.run(["mount", "-o", "loop", image, disk], check=True)
     with ExitStack() as stack:
         stack.callback(lambda: subprocess.run(["umount", "--lazy", disk]))
-        gateway = stack.enter_context(running(single_command(disk), tmp_path, ADMIN.environment()))
+        environment = {**ADMIN.environment(), "XDG_STATE_HOME": str(tmp_path / "state")}
+        gateway = stack.enter_context(running(single_command(disk), tmp_path, environment))
         bucket = Bucket(gateway.client(), "star")
         for step in range(240):
             if step == 40:

@@ -9,6 +9,8 @@ from deployment import Deployment, program
 
 
 def mount_disk(star: Deployment, name: str, size: int) -> Path:
+    # pytest reuses its paths, and a server refuses a new disk where the user's records name an earlier one.
+    star.environment["XDG_STATE_HOME"] = str(star.directory / "state")
     path = star.directory / name
     image = path.with_suffix(".image")
     path.mkdir()
