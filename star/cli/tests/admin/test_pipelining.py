@@ -8,6 +8,7 @@ import socket
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
+import pytest
 from deployment import Deployment, eventually, program
 from times import TIMEOUT
 
@@ -38,9 +39,9 @@ def await_writes(address: str) -> None:
     eventually(lambda: {response["status"] for response in pipeline(address, requests)}, {"OK"})
 
 
-def start_three(star: Deployment) -> str:
+def start_three(star: Deployment, settings: str = "") -> str:
     """Starts three servers, waits until no shard changes its members, and returns the leader of all shards."""
-    star.configure("abc")
+    star.configure("abc", settings)
     star.start("abc")
     star.await_ready("abc")
 
@@ -119,21 +120,27 @@ def test_pipelined_requests_have_the_results_of_one_at_a_time(star: Deployment) 
         assert [read["version"] for read in reads] == [write["version"] for write in writes]
 
 
-def test_no_server_shows_a_pipelined_pointer_before_its_data(star: Deployment) -> None:
-    start_three(star)
-    for writer, reader in ("ab", "bc", "ca"):
-        requests: list[Message] = []
-        for number in range(150):
-            # From 4 KiB on, a value travels apart from its stamp.
-            requests.append({"type": "SET", "key": f"{writer}/{number}", "value": "x" * (1 << number % 17)})
-            requests.append({"type": "SET", "key": writer, "value": number})
-        with ThreadPoolExecutor(1) as pool:
-            written = pool.submit(pipeline, star.addrs[writer], requests)
-            seen = None
-            while seen != 149:
-                is_done = written.done()
-                seen = json.loads(star.ask(reader, {"type": "GET", "key": writer})).get("value")
-                if seen is not None:
-                    assert json.loads(star.ask(reader, {"type": "GET", "key": f"{writer}/{seen}"}))["status"] == "OK"
-                assert seen == 149 or not is_done
-            assert {response["status"] for response in written.result()} == {"OK"}
+@pytest.mark.parametrize("is_at_leader", [True, False])
+def test_a_pipelined_pointer_is_not_visible_before_its_data(star: Deployment, is_at_leader: bool) -> None:
+    leader = start_three(star, "[faults]\nallow = true\n[replication]\nchain_from_bytes = 8192")
+    first, second = sorted(set("abc") - {leader})
+    # A large value crosses this link, so it is late. A small one does not.
+    star.run("fault", "fail-link", "--at", first, second)
+    star.run("fault", "fail-link", "--at", second, first)
+    requests: list[Message] = []
+    for number in range(4):
+        requests.append({"type": "SET", "key": f"data/{number}", "value": "x" * 10_000})
+        requests.append({"type": "SET", "key": f"pointer/{number}", "value": number})
+
+    def has(key: str) -> bool:
+        return "value" in json.loads(star.ask(leader, {"type": "GET", "key": key}))
+
+    dangling = set()
+    with ThreadPoolExecutor(1) as pool:
+        written = pool.submit(pipeline, star.addrs[leader if is_at_leader else first], requests)
+        while not written.done():
+            dangling |= {number for number in range(4) if has(f"pointer/{number}") and not has(f"data/{number}")}
+    # On a slow machine, an end of the link leaves its shards meanwhile, and refuses writes.
+    acknowledged = {number for number in range(4) if written.result()[2 * number]["status"] == "OK"}
+    assert not dangling & acknowledged
+    assert all(has(f"data/{number}") for number in acknowledged)
