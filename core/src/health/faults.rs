@@ -209,7 +209,9 @@ fn repair_action(cluster: &Cluster<'_>, name: &str, own: &ServerStatus) -> &'sta
         && cluster.records().all(|record| record.machine_name() == machine || record.is_witness());
     let is_another_damaged =
         cluster.answers.iter().any(|(other, status)| cluster.machine(other) != machine && has_damaged_file(status));
-    if has_damaged_file(own) && is_alone {
+    if own.journal.is_some_and(|journal| journal.is_tight && journal.damaged_values == 0) {
+        "keep it running, and delete objects or other files on its disk, because the repair needs space"
+    } else if has_damaged_file(own) && is_alone {
         "keep it running, check its disk, and run the command that `star status` names"
     } else if has_damaged_file(own) && is_another_damaged {
         "keep all servers running for the repair; if it makes no progress, stop them, and `star restore` all journals into a new cluster"

@@ -340,6 +340,9 @@ fn damage_that_may_have_no_intact_copy_names_the_restore() {
     let several = three().disk("a b", damaged).assess().summary;
     assert!(several.contains("for the repair; if it makes no progress, stop them, and `star restore`"), "{several}");
 
+    let full = three().disk("a", JournalUsage { is_tight: true, ..damaged }).assess().summary;
+    assert!(full.contains("delete objects or other files on its disk, because the repair needs space"), "{full}");
+
     // A damaged value needs no new cluster, and a server that is down may have an intact copy.
     let value = JournalUsage { damaged_values: 1, ..JournalUsage::default() };
     for case in [three().disk("*", value), three().disk("a", damaged).down("b c")] {

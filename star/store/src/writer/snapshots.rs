@@ -130,20 +130,23 @@ impl MappedStore {
             journaling.engine.add_to_snapshot(Piece::Abandoned);
         }
         self.requested.retain(|star| !journaling.engine.has_requested_snapshot(*star));
+        self.tiering.faults.requested_snapshots.retain(|star| !journaling.engine.has_requested_snapshot(*star));
         // A request would end a suspension, or prolong the wait for the server's own request.
         let is_free = |star: &StarId| !self.suspended.contains(star) && !self.requested.contains(star);
         for star in self.tiering.faults.take_outdated_snapshots(now, is_free) {
             journaling.engine.request_snapshot(star);
+            self.tiering.faults.requested_snapshots.insert(star);
         }
     }
 
     /// Counts the stars whose snapshots still reference the damaged copy of a repaired value. A restart would lose those repairs.
     pub(super) fn outdated_snapshots(&self) -> u64 {
         let Some(journaling) = self.journaling.as_ref().filter(|journaling| !journaling.is_idle) else { return 0 };
-        // The journal's other requests are the server's own.
-        let is_requested = |star| !self.requested.contains(&star) && !journaling.engine.has_requested_snapshot(star);
+        let faults = &self.tiering.faults;
+        let is_requested =
+            |star| faults.requested_snapshots.contains(&star) && !journaling.engine.has_requested_snapshot(star);
         let stars = (0..self.geometry.stars).map(StarId).filter(|star| !self.suspended.contains(star));
-        stars.filter(|star| self.tiering.faults.needs_snapshot(*star) || is_requested(*star)).count() as u64
+        stars.filter(|star| faults.needs_snapshot(*star) || is_requested(*star)).count() as u64
     }
 
     /// Estimates the file size of one star's snapshot.

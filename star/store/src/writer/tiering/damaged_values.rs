@@ -52,6 +52,8 @@ pub(crate) struct Faults {
     warned: BTreeMap<u32, Time>,
     /// Stars whose snapshots may still reference the damaged copy of a repaired value.
     outdated_snapshots: BTreeSet<StarId>,
+    /// Those whose new snapshot is requested, and may not be durable yet.
+    pub(crate) requested_snapshots: BTreeSet<StarId>,
     next_snapshots: Time,
     /// The walk that marks the values of lost files.
     marking: Option<Walk>,
