@@ -17,7 +17,7 @@ use star_core::{
 use crate::{context::Shared, message::Message, node::StarNode, replica::Replica};
 
 /// How long a stalled shard may delay the others. It exceeds a failover.
-const BARRIER_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const BARRIER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Stops the commits of a shard until the write at `awaited` can commit.
 #[derive(Clone, Copy, Debug)]
@@ -57,6 +57,11 @@ impl Barriers {
     }
 }
 
+/// Returns the position after which this server stamps a shard's next write, if it is the leader. A takeover may still shorten the order.
+pub(crate) fn end_of_order(replica: &Replica) -> Option<Position> {
+    (replica.installed && replica.view.is_leader()).then(|| Position { star: replica.star, seq: replica.order.last() })
+}
+
 impl<S: Store> StarNode<S> {
     /// Lifts the barriers whose writes can commit, and commits both sides in one step.
     #[inline]
@@ -71,8 +76,8 @@ impl<S: Store> StarNode<S> {
         }
     }
 
-    /// Gives up all barriers if an old one delays a commit, or one of their shards has another leader. The awaited writes get an error, because
-    /// a later one may overtake them.
+    /// Drops all barriers if an old one delays a commit, or one of their shards has another leader. The awaited writes get an error,
+    /// because a later one may overtake them.
     pub(crate) fn review_barriers<E: Effects<Message>>(&mut self, effects: &mut E) {
         let Self { shared: Shared { barriers, now, .. }, replicas, config, .. } = &*self;
         let replica = |star: StarId| &replicas[usize::from(star.0)];

@@ -25,13 +25,14 @@ use star_core::{
 
 use super::{
     catch_up::learns_without_space,
+    commit_order::{BARRIER_TIMEOUT, end_of_order},
     config::{Bug, NodeConfig},
     context::{Context, Shared},
     journal::{Attachment, JournalBug},
     message::{Body, Message},
     objects::Arrived,
     peer_batch::{continue_lap, sections},
-    replica::Replica,
+    replica::{Buffered, Replica},
     space::Allowance,
     status::PlaneStatus,
 };
@@ -388,18 +389,18 @@ impl<S: Store> Protocol for StarNode<S> {
     }
 
     fn position_of(&self, token: Token, key: &Key) -> Option<Position> {
-        let Replica { star, view, order, buffer, .. } = &self.replicas[usize::from(key.star(self.config.stars).0)];
-        let write = buffer.get(&order.get(order.last())?.write)?;
-        (view.is_leader() && write.asker == Some(Asker::Client(token)))
-            .then(|| Position { star: *star, seq: order.last() })
+        let replica @ Replica { order, buffer, .. } = &self.replicas[usize::from(key.star(self.config.stars).0)];
+        let write_at = |seq| buffer.get(&order.get(seq)?.write);
+        let end = end_of_order(replica)
+            .filter(|end| write_at(end.seq).is_some_and(|write| write.asker == Some(Asker::Client(token))))?;
+        let is_old = |write: &Buffered| self.shared.now.since(write.said_at) >= BARRIER_TIMEOUT;
+        // A stalled shard would delay the others again.
+        (!write_at(order.committed().next()).is_some_and(is_old)).then_some(end)
     }
 
     fn commit_after(&mut self, now: Time, earlier: Position, key: &Key) -> bool {
-        let Replica { star, view, order, .. } = &self.replicas[usize::from(key.star(self.config.stars).0)];
-        if view.is_leader() {
-            self.shared.barriers.push(now, Position { star: *star, seq: order.last() }, earlier);
-        }
-        view.is_leader()
+        let end = end_of_order(&self.replicas[usize::from(key.star(self.config.stars).0)]);
+        end.map(|end| self.shared.barriers.push(now, end, earlier)).is_some()
     }
 
     fn violated_invariant(&self) -> Option<&dyn std::error::Error> {

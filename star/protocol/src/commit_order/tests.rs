@@ -1,9 +1,14 @@
 //! Tests that pipelined writes commit in their order, whichever messages are late.
 
-use star_core::{Key, ids::ServerId, protocol::TICK_MS, store::prelude::*};
+use star_core::{
+    Key,
+    ids::{Epoch, ServerId},
+    protocol::{Input, TICK_MS},
+    store::prelude::*,
+};
 
 use super::*;
-use crate::test_cluster::Cluster;
+use crate::{Control, test_cluster::Cluster};
 
 const STARS: u16 = 4;
 const SMALL: usize = 10;
@@ -119,8 +124,19 @@ fn a_stalled_shard_delays_the_others_only_until_the_timeout() {
     for _ in 0..BARRIER_TIMEOUT.as_millis() as u64 / TICK_MS {
         assert!(!has(&cluster, 0, &pointer));
         cluster.now = cluster.now + Duration::from_millis(TICK_MS);
-        cluster.turn(0, vec![star_core::protocol::Input::Tick]);
+        cluster.turn(0, vec![Input::Tick]);
     }
     assert!(has(&cluster, 0, &pointer) && !has(&cluster, 0, &data));
     assert_eq!((cluster.written, cluster.unfinished), (1, 1));
+    assert_eq!(cluster.pipeline(0, &[(data, SMALL), (pointer, SMALL)], true), 1, "nothing waits for that shard again");
+}
+
+#[test]
+fn a_shard_in_a_takeover_joins_no_pipeline() {
+    let mut cluster = cluster();
+    let Input::Control(Control::Cluster(mut state)) = cluster.view(1) else { unreachable!() };
+    std::sync::Arc::make_mut(&mut state).stars[1].epoch = Epoch(2);
+    cluster.turn(0, vec![Input::Control(Control::Cluster(state))]);
+    let writes = [0, 2, 1].map(|star| (key_in(star, "key"), SMALL));
+    assert_eq!(cluster.pipeline(0, &writes, true), 2);
 }
