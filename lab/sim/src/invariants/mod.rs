@@ -17,7 +17,7 @@ mod two_copies;
 mod version_monotone;
 
 use star_core::{
-    collections::Map,
+    collections::{Map, Set},
     ids::{Epoch, Seq, ServerId, StarId, Version},
     key::Key,
 };
@@ -47,6 +47,8 @@ pub(crate) struct Checks {
     renumbered: Option<renumbered::Renumbered>,
     /// By server and star: the epoch of the latest resumption that it knew when it last committed.
     resumed: Map<(ServerId, StarId), Epoch>,
+    /// The copies that have applied uncommitted writes before a scan, which has yet to replace them.
+    mixed: Set<(ServerId, StarId)>,
     /// What had been promised when the files of ended lives were looked at.
     promises: u64,
     /// Copies from before this epoch may have writes that a disaster has lost.
@@ -100,6 +102,7 @@ impl Checks {
             two_copies: two_copies::TwoCopies::default(),
             renumbered: has_disasters.then(renumbered::Renumbered::default),
             resumed: Map::default(),
+            mixed: Set::default(),
             promises: 0,
             history_from: Epoch(0),
         }
@@ -174,6 +177,7 @@ impl Checks {
             self.founded[usize::from(star.0)] = glance.founded;
             // What a server that begins to catch up holds may be of a foundation before.
             unknown |= u64::from(glance.committed == Seq(0) && foundations.latest_place(star) > 0) << star.0;
+            unknown |= u64::from(self.is_mixed(node, (server, star), &glance)) << star.0;
             self.agreement.stamps(node, server, star, &glance)?;
             self.agreement.note(server, star, &glance);
             if scene.holds_lease(server) {
@@ -202,6 +206,16 @@ impl Checks {
             clean_is_latest::check_ghosts(&scene)?;
         }
         self.clean_is_latest.check(&scene, server, serving)
+    }
+
+    /// Returns whether a learner's objects may be of writes that a view change has dropped, because it has kept a second copy.
+    fn is_mixed(&mut self, node: &impl Subject, copy: (ServerId, StarId), glance: &Glance) -> bool {
+        if glance.serving || glance.ready > Seq(0) {
+            self.mixed.remove(&copy);
+        } else if node.as_star().is_some_and(|node| node.replicas()[usize::from(copy.1.0)].last_kept() > Seq(0)) {
+            self.mixed.insert(copy);
+        }
+        self.mixed.contains(&copy)
     }
 
     /// Nothing moves any more.

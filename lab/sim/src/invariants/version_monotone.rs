@@ -1,5 +1,5 @@
 //! Version monotone: at one server the version that readers can see of a key never falls, not even across a delete or an
-//! absence of the server from its views; and one version is one object at all servers, learners too.
+//! absence of the server from its views; and one version is one object at all servers, also at learners whose copy is not mixed.
 //!
 //! Readers see what a serving server calls clean. A learner begins anew where it must, and a joining member may hold
 //! objects from beyond its own `committed`, which its order then goes through once more; nobody reads them meanwhile.
