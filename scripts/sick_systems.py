@@ -184,7 +184,10 @@ class Star(Cluster):
         """Returns the standing of each registered server, as one server knows it."""
         document = self.status(asked).get("cluster") or {"servers": [], "stars": []}
         records = {record["id"]: record for record in document["servers"]}
-        reports = [record.get("slow_peers", []) + record.get("flapping_peers", []) for record in records.values()]
+        reports = [
+            record.get("slow_peers", []) + record.get("overdue_peers", []) + record.get("flapping_peers", [])
+            for record in records.values()
+        ]
         views = document["stars"]
 
         def standing(id: int) -> Standing:

@@ -65,8 +65,8 @@ pub struct JournalFindings {
 /// What a running server tells its agent about its copies of the shards.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CopyReport {
-    /// The shards of which it is a member with a damaged key index, in their epochs. It leaves them, and keeps its other shards.
-    pub damaged_indexes: Vec<(StarId, Epoch)>,
+    /// The shards of which it is a member with a damaged key index or an outvoted copy, in their epochs. It leaves them, and keeps its other shards.
+    pub damaged_copies: Vec<(StarId, Epoch)>,
     /// See [`ServerRecord::has_damage`].
     pub has_damage: bool,
     /// Where its log of each shard ends. Empty without a journal.

@@ -14,7 +14,7 @@ use crate::{
     memory::LargeResponse,
     message::{Request, ResponseBody, Wire},
     time::Time,
-    view::{ClusterState, Offer},
+    view::{ClusterState, Offer, Symptom},
 };
 
 /// Names a client's request while it is under way at one server. Chosen by the driver, opaque to the protocol.
@@ -266,7 +266,7 @@ pub trait Hosted: Protocol<Message: Send, Control: Send> + 'static {
     }
 
     /// Returns the peers that persistently delay writes.
-    fn slow_peers(&self) -> Vec<ServerId> {
+    fn slow_peers(&self) -> Vec<(ServerId, Symptom)> {
         Vec::new()
     }
 

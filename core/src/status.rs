@@ -5,7 +5,8 @@ use std::{fmt, net::SocketAddr};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    ids::{Epoch, Incarnation, Seq, ServerId, StarId},
+    ids::{Epoch, Incarnation, Seq, ServerId, StarId, Version},
+    key::Key,
     security::SecurityStatus,
     storage::PlacementStatus,
     store::{JournalUsage, ReadersUsage, Usage},
@@ -95,6 +96,10 @@ pub struct Counters {
     pub not_resumed: u64,
     /// Stars whose damaged logs this server has completed with records of other servers.
     pub logs_repaired: u64,
+    /// Objects that differed between the replicas of the shards that this server has led.
+    pub replica_differences: u64,
+    /// Times at which this server has copied a shard again, because its objects differed from those of the majority.
+    pub replicas_repaired: u64,
     /// Takeovers (view changes) that this server has completed, one for each star.
     pub takeovers: u64,
     /// Times at which its lease expired or was lost.
@@ -149,6 +154,29 @@ pub struct StarStatus {
     pub objects_scanned: Option<u64>,
     /// While this server catches up: how many committed writes it has yet to fetch, as far as it knows.
     pub writes_behind: u64,
+    /// For how long the oldest uncommitted write has waited here, in milliseconds.
+    pub oldest_write_ms: u64,
+    /// At the leader: the comparison of the replicas.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub scrub: Option<ScrubStatus>,
+}
+
+/// How the comparison of a shard's replicas stands.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ScrubStatus {
+    /// Whether a pass runs, or was requested.
+    pub is_running: bool,
+    /// The objects that the current pass has compared, or else the last one.
+    pub objects: u64,
+    /// The seconds since the last pass has ended; `None` if this leader has finished none.
+    pub age_s: Option<u64>,
+    /// The objects that differed in the last pass.
+    pub differences: u64,
+    /// The member that must copy the shard again, if a majority shows that only its copy is wrong.
+    pub outvoted: Option<ServerId>,
+    /// Some differing keys, each with its version at each member, or 0 where it is missing. Only the response to `Scrub` has them.
+    #[serde(deserialize_with = "crate::bounded::list::<_, _, 1024>")]
+    pub examples: Vec<(Key, Vec<(ServerId, Version)>)>,
 }
 
 /// What a server knows of its control plane.

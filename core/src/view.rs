@@ -86,6 +86,9 @@ pub struct ServerRecord {
     /// The servers that it reports as [slow](Symptom::Slow).
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub slow_peers: BTreeSet<ServerId>,
+    /// The followers whose acks it reports as [overdue](Symptom::Overdue).
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub overdue_peers: BTreeSet<ServerId>,
     /// The servers that it reports as [flapping](Symptom::Flapping).
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub flapping_peers: BTreeSet<ServerId>,

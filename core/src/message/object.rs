@@ -145,6 +145,18 @@ pub enum ObjectRequest {
     },
     /// Asks for the cluster's time.
     Time,
+    /// Commits a write of some kilobytes that changes nothing. The response is `Conflict`, or `Done` if the server has just made many.
+    TestWrite {
+        /// A shard that the server serves.
+        star: StarId,
+    },
+    /// Asks a shard's leader how the comparison of its replicas stands. It needs admin rights.
+    Scrub {
+        /// The shard.
+        star: StarId,
+        /// Whether to begin a new comparison first.
+        starts: bool,
+    },
 }
 
 /// What a write stores beside an object's bytes.
@@ -225,7 +237,12 @@ impl ObjectRequest {
             | Self::SetGuard { key, .. }
             | Self::Read { key, .. }
             | Self::ReadChunk { key, .. } => Some(key),
-            Self::Scan { .. } | Self::DeletePrefix { .. } | Self::ListWithin { .. } | Self::Time => None,
+            Self::Scan { .. }
+            | Self::DeletePrefix { .. }
+            | Self::ListWithin { .. }
+            | Self::Time
+            | Self::TestWrite { .. }
+            | Self::Scrub { .. } => None,
         }
     }
 
@@ -243,7 +260,9 @@ impl ObjectRequest {
             | Self::Scan { .. }
             | Self::DeletePrefix { .. }
             | Self::ListWithin { .. }
-            | Self::Time => None,
+            | Self::Time
+            | Self::TestWrite { .. }
+            | Self::Scrub { .. } => None,
         }
     }
 
@@ -306,6 +325,8 @@ pub enum ObjectResponse {
     },
     /// The cluster's time.
     Time(crate::time::ClusterTime),
+    /// The state of a comparison of replicas.
+    Scrub(crate::status::ScrubStatus),
 }
 
 impl From<ObjectResponse> for ResponseBody {

@@ -39,6 +39,8 @@ pub(super) enum Forbidden {
     ActAsGateway,
     #[error("inject faults, which needs an admin key")]
     InjectFault,
+    #[error("compare replicas, which needs an admin key")]
+    Scrub,
     #[error("act as a server")]
     ActAsServer,
 }
@@ -159,7 +161,8 @@ fn check_object_request(caller: &Caller<'_>, request: &mut ObjectRequest) -> Dec
             caller.scope(request_id);
             ensure(rights.admin, || Forbidden::ActAsGateway)
         }
-        ObjectRequest::Time => Ok(()),
+        ObjectRequest::Time | ObjectRequest::TestWrite { .. } => Ok(()),
+        ObjectRequest::Scrub { .. } => ensure(rights.admin, || Forbidden::Scrub),
         ObjectRequest::CheckSpace { key, .. } => caller.check_read_or_add(key.as_str()),
         ObjectRequest::Read { key, .. } | ObjectRequest::ReadChunk { key, .. } => {
             caller.check(Verb::Read, key.as_str())

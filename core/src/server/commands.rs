@@ -110,10 +110,9 @@ pub(super) async fn drain_queue<P: Protocol + 'static>(
                 Command::Peers(mut peers) => {
                     let Some(hello) = shared.hello.get() else { continue };
                     peers.retain(|peer| peer.id != hello.server);
-                    let now = shared.clock.now();
                     let mut state = shared.state.borrow_mut();
                     state.faults.learn(peers.iter());
-                    state.reach.set(peers.iter().map(|peer| peer.id), now);
+                    state.reach.set(peers.iter().map(|peer| peer.id));
                     drop(state);
                     links.set(shared, peers);
                 }

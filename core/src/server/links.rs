@@ -177,7 +177,7 @@ async fn serve_link<P: Protocol + 'static>(shared: &Rc<Shared<P>>, server: Serve
             tokio::select! {
                 () = link.news.notified() => {}
                 never = &mut out_of_band => match never {},
-                // A server that hears nothing then knows that something is wrong.
+                // An idle link then breaks too, if its packets are dropped.
                 () = shared.each_second.notified() => greet(id, ticket),
             }
             continue;

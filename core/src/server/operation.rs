@@ -43,7 +43,7 @@ impl Operation {
                 ObjectRequest::Hold { .. } | ObjectRequest::CheckSpace { .. } | ObjectRequest::SetGuard { .. } => {
                     Self::Other
                 }
-                ObjectRequest::Time => Self::Status,
+                ObjectRequest::Time | ObjectRequest::TestWrite { .. } | ObjectRequest::Scrub { .. } => Self::Status,
                 ObjectRequest::Read { .. } => Self::Get,
                 ObjectRequest::ReadChunk { .. } => Self::GetChunk,
                 ObjectRequest::Scan { .. } | ObjectRequest::ListWithin { .. } => Self::List,

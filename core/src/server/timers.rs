@@ -77,7 +77,7 @@ pub(super) async fn tick<P: Protocol + 'static>(
             observe(&mut shared.state.borrow_mut().protocol);
         }
         if let Some(reporter) = &reporter {
-            let cut = shared.state.borrow().reach.cut(shared.clock.now());
+            let cut = shared.state.borrow().reach.cut();
             reporter.send_if_modified(|known| std::mem::replace(known, cut) != *known);
         }
     }

@@ -3,11 +3,13 @@
 use super::{ClusterState, ServerRecord};
 use crate::ids::ServerId;
 
-/// Why a running server delays the writes of others.
+/// Why a running server delays the writes of others. A greater symptom is more specific.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Symptom {
     /// It often responds far later than the other servers. Its CPU, its disk or its network may be the cause.
     Slow,
+    /// Its leader has waited for its acks for many seconds, while another follower was on time.
+    Overdue,
     /// It keeps losing its lease, while the other servers keep theirs.
     Flapping,
 }
@@ -51,13 +53,15 @@ impl ServerRecord {
         (self.unreachable.iter().copied().map(Impairment::Link))
             .chain(self.disk_trouble.then_some(Impairment::Disk))
             .chain(self.slow_peers.iter().map(|peer| Impairment::Peer(*peer, Symptom::Slow)))
+            .chain(self.overdue_peers.iter().map(|peer| Impairment::Peer(*peer, Symptom::Overdue)))
             .chain(self.flapping_peers.iter().map(|peer| Impairment::Peer(*peer, Symptom::Flapping)))
             .chain(self.forbids_demotions.then_some(Impairment::DemotionOff))
     }
 
-    /// Returns what it reports about another server. A lost lease is the more specific symptom, and comes first.
+    /// Returns the most specific symptom that it reports about another server.
     pub fn symptom_of(&self, other: ServerId) -> Option<Symptom> {
-        [Symptom::Flapping, Symptom::Slow].into_iter().find(|symptom| self.reports(Impairment::Peer(other, *symptom)))
+        let symptoms = [Symptom::Flapping, Symptom::Overdue, Symptom::Slow];
+        symptoms.into_iter().find(|symptom| self.reports(Impairment::Peer(other, *symptom)))
     }
 
     /// Returns whether it reports this as broken.
@@ -71,6 +75,7 @@ impl ServerRecord {
             Impairment::Disk => self.disk_trouble = true,
             Impairment::Link(other) => _ = self.unreachable.insert(other),
             Impairment::Peer(other, Symptom::Slow) => _ = self.slow_peers.insert(other),
+            Impairment::Peer(other, Symptom::Overdue) => _ = self.overdue_peers.insert(other),
             Impairment::Peer(other, Symptom::Flapping) => _ = self.flapping_peers.insert(other),
             Impairment::DemotionOff => self.forbids_demotions = true,
         }
@@ -80,6 +85,7 @@ impl ServerRecord {
     pub fn set_impairments(&mut self, impairments: impl IntoIterator<Item = Impairment>) {
         self.unreachable.clear();
         self.slow_peers.clear();
+        self.overdue_peers.clear();
         self.flapping_peers.clear();
         self.disk_trouble = false;
         self.forbids_demotions = false;
@@ -134,6 +140,7 @@ mod tests {
             Impairment::Link(ServerId(3)),
             Impairment::Disk,
             Impairment::Peer(ServerId(0), Symptom::Slow),
+            Impairment::Peer(ServerId(3), Symptom::Overdue),
             Impairment::Peer(ServerId(2), Symptom::Flapping),
             Impairment::DemotionOff,
         ];

@@ -125,6 +125,7 @@ pub(crate) fn peer_seeds() -> Vec<Vec<u8>> {
         r#"{"SnapshotPiece":{"owner":1,"offset":2,"is_last":true}}"#,
         r#"{"ProbeReply":{"sent_ns":1,"sync_wait_us":2,"stall_us":3,"is_copying":true}}"#,
         r#"{"Copy":"Verified"}"#,
+        r#"{"Digests":{"after":"j","committed":1,"objects":[["k",[2,3]]],"has_more":true}}"#,
         r#"{"Lap":{"leader":1,"rest":[2,3]}}"#,
         r#"{"Fragments":{"after":[1,1],"writes":[],"commits":[[1,2]],"is_last":true}}"#,
     ];

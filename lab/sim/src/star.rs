@@ -56,7 +56,7 @@ pub struct StarSettings {
     pub recovery_bug: Option<RecoveryBug>,
     /// When a former member drops its copy; `None`: never.
     pub drop_policy: Option<DropPolicy>,
-    /// Whether servers probe their peers.
+    /// Whether servers probe their peers, and keep comparing their replicas.
     pub probes_peers: bool,
     /// A planted bug in dropping a copy.
     pub drop_bug: Option<DropBug>,
@@ -219,6 +219,9 @@ fn config(settings: &StarSettings, identity: &Identity) -> NodeConfig {
         bug: settings.bug,
         ..NodeConfig::new(identity.id, identity.name.clone(), identity.incarnation, identity.stars)
     };
+    if settings.probes_peers {
+        config.scrub_period = Duration::from_millis(500);
+    }
     if let Some(objects) = settings.objects {
         config.value_bytes_max = OBJECT_BYTES_MAX as usize;
         config.hold_ttl = Duration::from_nanos(objects.hold_ttl);

@@ -25,7 +25,7 @@ fn is_repaired(bug: Option<IndexBug>, stalled: &[(u16, u16)]) -> bool {
     let read = net.ask(2, get());
     net.settle();
     assert!(matches!(&net.responses[&read].0, ResponseBody::Error(failure) if failure.code == ErrorCode::NotServing));
-    assert_eq!(net.nodes[2].copy_report().damaged_indexes, [(key.star(1), net.state.stars[0].epoch)]);
+    assert_eq!(net.nodes[2].copy_report().damaged_copies, [(key.star(1), net.state.stars[0].epoch)]);
     assert_eq!(net.nodes[2].disk_trouble(), None, "it would leave its intact stars too");
 
     net.stalled = stalled.to_vec();

@@ -18,6 +18,7 @@ use star_core::{
     ids::{Epoch, ServerId, StarId},
     storage::PlacementStatus,
     time::Time,
+    view::Symptom,
 };
 use tokio::{
     sync::{mpsc::UnboundedSender, watch},
@@ -109,7 +110,7 @@ pub struct AgentTask<P> {
     stalled_joins: watch::Receiver<Vec<(StarId, Epoch)>>,
     copies: watch::Receiver<CopyReport>,
     server_ticks: watch::Receiver<u64>,
-    slow_peers: watch::Receiver<Vec<ServerId>>,
+    slow_peers: watch::Receiver<Vec<(ServerId, Symptom)>>,
     hang_flag: Arc<AtomicBool>,
     policy: watch::Receiver<PlacementPolicy>,
     placement: watch::Sender<PlacementStatus>,
@@ -192,7 +193,11 @@ impl<P: ControlPlane> AgentTask<P> {
 
     /// Makes the agent [report peers](Agent::report_peers), and adds the channel on which the server names the slow ones.
     #[must_use]
-    pub fn with_slow_peers(mut self, slow_peers: watch::Receiver<Vec<ServerId>>, allows_demotion: bool) -> Self {
+    pub fn with_slow_peers(
+        mut self,
+        slow_peers: watch::Receiver<Vec<(ServerId, Symptom)>>,
+        allows_demotion: bool,
+    ) -> Self {
         self.agent.report_peers(allows_demotion);
         self.slow_peers = slow_peers;
         self

@@ -25,6 +25,7 @@ use star_core::{
     server::{Handle, Server},
     space::Space,
     storage::PlacementStatus,
+    view::Symptom,
 };
 use star_objstore::MappedStore;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
@@ -59,7 +60,7 @@ struct Agency {
     stalled_joins: watch::Receiver<Vec<(StarId, Epoch)>>,
     copies: watch::Receiver<CopyReport>,
     ticks: watch::Receiver<u64>,
-    slow_peers: watch::Receiver<Vec<ServerId>>,
+    slow_peers: watch::Receiver<Vec<(ServerId, Symptom)>>,
     disk_bytes: watch::Receiver<u64>,
     space: watch::Receiver<Option<Space>>,
     placement: watch::Sender<PlacementStatus>,
@@ -139,7 +140,7 @@ impl Run {
             // The ends of the logs change with every write, and must not wake the agent.
             report_copies.send_if_modified(|copies| {
                 let before = std::mem::replace(copies, protocol.copy_report());
-                before.has_damage != copies.has_damage || before.damaged_indexes != copies.damaged_indexes
+                before.has_damage != copies.has_damage || before.damaged_copies != copies.damaged_copies
             });
             send_if_changed(&advance, protocol.may_advance());
             let joins = protocol.stalled_joins();

@@ -23,6 +23,7 @@ mod write_limit;
 
 use star_core::{
     ids::{Seq, ServerId},
+    planted::is_planted,
     replication::catch_up::Since,
     store::{first_keys, prelude::*},
 };
@@ -31,14 +32,14 @@ pub use self::bug::CatchUpBug;
 pub(crate) use self::{
     apply::publish_damaged,
     large_parts::LargePartQueue,
-    learner::{Learner, Part, Reply, is_retry_due, learns_without_space},
+    learner::{Decision, Learner, Part, Reply, is_retry_due, learns_without_space},
     pace::CopyPace,
     recent_changes::{RecentChanges, Retention},
     source::{Request, Source},
     write_limit::{WriteLimits, changes_retained},
 };
 use self::{
-    learner::{Advance, Decision, Step},
+    learner::{Advance, Step},
     source::{Answer, Contents},
 };
 use super::{
@@ -55,7 +56,7 @@ impl Replica {
     pub(crate) fn may_advance(&self, config: &NodeConfig) -> bool {
         let me = config.me;
         if self.view.learners.contains(&me) {
-            return self.copy.learner.is_exact() && self.has_synced(config, Seq(0));
+            return self.copy.learner.is_exact() && !self.scrub.is_outvoted && self.has_synced(config, Seq(0));
         }
         if self.view.leaving.contains(&me) {
             return self.leaving.is_ready();
@@ -220,6 +221,10 @@ impl Replica {
             return false;
         }
         self.journal_copy(cx, &part);
+        if is_planted("catch-up-drops-object") && cx.shared.counters.replicas_repaired == 0 {
+            let dropped = part.changes.objects.iter().filter(|object| object.key.as_str() == "dropped");
+            dropped.for_each(|object| cx.store.remove(&object.key, false));
+        }
         let Changes { next, forgotten, version_floor, objects, mut remembered, evicted, .. } = part.changes;
         if let (Some(Since::Objects { .. }), Since::Writes { objects_after, .. }) = (part.since, next) {
             self.sessions = Sessions::default();

@@ -186,6 +186,7 @@ impl Replica {
         };
         let (head, asker) = (&write.head, write.asker);
         let (key, value_bytes) = (&head.key, head.value_bytes);
+        cx.shared.progress.committed_bytes += charged_bytes(value_bytes);
         if let Some(version) = stamp.effect() {
             if head.operation == Operation::Delete || !cx.config.is_small(head) {
                 // The client's next write may need the space that this one frees.

@@ -3,21 +3,15 @@
 //! The writes are stamped, sent and synced together. A *barrier* keeps each one's shard from committing it until all members have acked the
 //! write before it. Barriers are lifted in the order in which they were set, which is that of the stamps, so they never wait in a cycle.
 
-use std::{collections::VecDeque, time::Duration};
+use std::collections::VecDeque;
 
 use star_core::{
-    error::ErrorCode,
     ids::{Seq, StarId},
-    message::ResponseBody,
-    protocol::{Effects, Position},
-    store::Store,
+    protocol::Position,
     time::Time,
 };
 
-use crate::{context::Shared, message::Message, node::StarNode, replica::Replica};
-
-/// How long a stalled shard may delay the others. It exceeds a failover.
-pub(crate) const BARRIER_TIMEOUT: Duration = Duration::from_secs(5);
+use crate::{config::NodeConfig, replica::Replica};
 
 /// Stops the commits of a shard until the write at `awaited` can commit.
 #[derive(Clone, Copy, Debug)]
@@ -50,6 +44,31 @@ impl Barriers {
         self.queue.push_back(Barrier { star: last.star, awaited, since: now });
     }
 
+    /// Lifts the barriers whose writes can commit. Returns whether there were any.
+    #[inline]
+    pub(crate) fn lift(&mut self, config: &NodeConfig, replicas: &[Replica]) -> bool {
+        let is_acked = |Barrier { awaited, .. }: &Barrier| {
+            let replica = &replicas[usize::from(awaited.star.0)];
+            awaited.seq <= replica.order.committed().max(replica.committable(config))
+        };
+        std::iter::from_fn(|| self.pop_if(is_acked)).count() > 0
+    }
+
+    /// Returns false if an old barrier delays a commit, or a shard of one has another leader.
+    pub(crate) fn all_hold(&self, now: Time, config: &NodeConfig, replicas: &[Replica]) -> bool {
+        let replica = |star: StarId| &replicas[usize::from(star.0)];
+        self.queue.iter().all(|&Barrier { star, awaited, since }| {
+            let delays = || self.limit(star).is_some_and(|limit| limit < replica(star).committable(config));
+            let has_timed_out = now.since(since) >= config.barrier_timeout && delays();
+            replica(star).view.is_leader() && replica(awaited.star).view.is_leader() && !has_timed_out
+        })
+    }
+
+    /// Drops the oldest barrier, and returns the write that it has waited for.
+    pub(crate) fn pop(&mut self) -> Option<Position> {
+        self.pop_if(|_| true).map(|barrier| barrier.awaited)
+    }
+
     fn pop_if(&mut self, is_due: impl FnOnce(&Barrier) -> bool) -> Option<Barrier> {
         let barrier = self.queue.pop_front_if(|barrier| is_due(barrier))?;
         self.limits[usize::from(barrier.star.0)].pop_front();
@@ -60,46 +79,6 @@ impl Barriers {
 /// Returns the position after which this server stamps a shard's next write, if it is the leader. A takeover may still shorten the order.
 pub(crate) fn end_of_order(replica: &Replica) -> Option<Position> {
     (replica.installed && replica.view.is_leader()).then(|| Position { star: replica.star, seq: replica.order.last() })
-}
-
-impl<S: Store> StarNode<S> {
-    /// Lifts the barriers whose writes can commit, and commits both sides in one step.
-    #[inline]
-    pub(crate) fn lift_barriers<E: Effects<Message>>(&mut self, effects: &mut E) {
-        let Self { shared, replicas, config, .. } = self;
-        let is_acked = |Barrier { awaited, .. }: &Barrier| {
-            let replica = &replicas[usize::from(awaited.star.0)];
-            awaited.seq <= replica.order.committed().max(replica.committable(config))
-        };
-        if std::iter::from_fn(|| shared.barriers.pop_if(is_acked)).count() > 0 {
-            self.each_replica(effects, |replica, cx| replica.advance_committed(cx));
-        }
-    }
-
-    /// Drops all barriers if an old one delays a commit, or one of their shards has another leader. The awaited writes get an error,
-    /// because a later one may overtake them.
-    pub(crate) fn review_barriers<E: Effects<Message>>(&mut self, effects: &mut E) {
-        let Self { shared: Shared { barriers, now, .. }, replicas, config, .. } = &*self;
-        let replica = |star: StarId| &replicas[usize::from(star.0)];
-        let holds = |&Barrier { star, awaited, since }: &Barrier| {
-            let delays = || barriers.limit(star).is_some_and(|limit| limit < replica(star).committable(config));
-            let has_timed_out = now.since(since) >= BARRIER_TIMEOUT && delays();
-            replica(star).view.is_leader() && replica(awaited.star).view.is_leader() && !has_timed_out
-        };
-        if barriers.queue.iter().all(holds) {
-            return;
-        }
-        let text = "a shard has stalled or changed its leader during pipelined writes, so this write may or may not be applied, also after \
-                    later ones. Retry with the same request_id";
-        let unfinished = ResponseBody::error(ErrorCode::Unfinished, text);
-        while let Some(Barrier { awaited, .. }) = self.shared.barriers.pop_if(|_| true) {
-            let (Replica { order, buffer, .. }, mut cx) = self.parts(awaited.star.0.into(), effects);
-            if let Some(asker) = order.get(awaited.seq).and_then(|stamp| buffer.get_mut(&stamp.write)?.asker.take()) {
-                cx.answer(asker, &unfinished, &[]);
-            }
-        }
-        self.each_replica(effects, |replica, cx| replica.advance_committed(cx));
-    }
 }
 
 #[cfg(test)]

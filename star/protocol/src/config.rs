@@ -77,6 +77,10 @@ pub struct NodeConfig {
     pub drop_policy: Option<DropPolicy>,
     /// Whether the server probes its peers, to find those that delay writes.
     pub probes_peers: bool,
+    /// The time between two comparisons of a shard's replicas.
+    pub scrub_period: Duration,
+    /// How long a stalled shard may delay the pipelined writes of others. It must exceed a failover.
+    pub barrier_timeout: Duration,
     /// Whether servers keep journals on disk, and acknowledge only what is in them.
     pub is_durable: bool,
     /// Whether a replay treats a star as damaged if a catch-up has kept an object that the journal lacks.
@@ -130,6 +134,8 @@ impl NodeConfig {
             garbage_delay: Duration::from_secs(10),
             drop_policy: None,
             probes_peers: false,
+            scrub_period: Duration::from_hours(24),
+            barrier_timeout: Duration::from_secs(5),
             is_durable: false,
             requires_kept_objects: false,
             drop_bug: None,

@@ -21,6 +21,7 @@ use star_core::{
 use super::{
     catch_up::{CopyPace, LargePartQueue},
     commit_order::Barriers,
+    commit_progress::CommitProgress,
     config::NodeConfig,
     idle::Activity,
     invariants::Violation,
@@ -34,6 +35,7 @@ use super::{
     probes::Probes,
     repair::RepairPass,
     replica::Replica,
+    scrub::ScrubTurn,
     slow::SlowLinks,
     status::Counters,
     write_queue::WriteQueue,
@@ -106,7 +108,11 @@ pub(crate) struct Shared {
     pub(crate) leaders: usize,
     /// What this server knows of slow links.
     pub(crate) slow: SlowLinks,
+    pub(crate) progress: CommitProgress,
     pub(crate) probes: Probes,
+    pub(crate) scrub_turn: ScrubTurn,
+    /// The end of the current second of test writes, and their number in it.
+    pub(crate) test_writes: (Time, u16),
     /// How fast this server takes over objects.
     pub(crate) copy_pace: CopyPace,
     pub(crate) large_parts: LargePartQueue,

@@ -9,7 +9,7 @@ use star_core::{
     protocol::{Hosted, StalledJoin},
     store::Store,
     time::Time,
-    view::Offer,
+    view::{Offer, Symptom},
 };
 
 use super::{
@@ -50,7 +50,7 @@ impl<S: Store + 'static> Hosted for StarNode<S> {
         self.slow_links()
     }
 
-    fn slow_peers(&self) -> Vec<ServerId> {
+    fn slow_peers(&self) -> Vec<(ServerId, Symptom)> {
         self.slow_peers()
     }
 
@@ -63,11 +63,13 @@ impl<S: Store + 'static> Hosted for StarNode<S> {
     }
 
     fn copy_report(&self) -> CopyReport {
-        let damaged = self.replicas.iter().filter(|replica| index_damaged_since(&self.store, replica.star).is_some());
-        let memberships = damaged.filter(|replica| replica.view.is_member(self.config.me));
+        let is_damaged =
+            |replica: &&Replica| replica.scrub.is_outvoted || index_damaged_since(&self.store, replica.star).is_some();
+        let memberships =
+            self.replicas.iter().filter(is_damaged).filter(|replica| replica.view.is_member(self.config.me));
         let journal = self.store.journal_usage();
         CopyReport {
-            damaged_indexes: memberships.map(|replica| (replica.star, replica.view.epoch)).collect(),
+            damaged_copies: memberships.map(|replica| (replica.star, replica.view.epoch)).collect(),
             has_damage: journal.is_some_and(|journal| journal.damaged_values + journal.damaged_files > 0),
             log_ends: journal.iter().flat_map(|_| &self.replicas).map(Replica::log_end).collect(),
         }

@@ -17,10 +17,10 @@ use star_core::{
     time::ClusterTime,
 };
 
-pub use crate::{moved::CopyState, probes::ProbeReply};
+pub use crate::{moved::CopyState, probes::ProbeReply, scrub::Digests};
 
 /// The most elements that are decoded of a list. Senders stop at about `part_entries`, and at 4,096 commits.
-const LIST_MAX: usize = 1 << 14;
+pub(crate) const LIST_MAX: usize = 1 << 14;
 /// The limit of a list with an element for each write in flight. So many real elements, of 8 bytes or more, fit no frame's header.
 const WRITES_MAX: usize = star_core::message::frame::HEADER_BYTES_MAX / 8;
 
@@ -239,13 +239,24 @@ pub enum Body {
     Probe {
         /// The time on the sender's clock.
         sent_ns: u64,
+        /// Whether writes have just been late at the sender. The receiver then probes too.
+        sees_delay: bool,
     },
-    /// The answer.
+    /// The answer, with a tail as long as the probe's.
     ProbeReply(ProbeReply),
     /// From a former member that wants to drop its copy: asks for the state of the receiver's (see `moved`).
     AskCopy,
     /// The answer.
     Copy(CopyState),
+    /// From the leader: asks for the digests of the next objects (see `scrub`).
+    AskDigests {
+        /// The last key that was compared.
+        after: Option<Key>,
+    },
+    /// The answer.
+    Digests(Digests),
+    /// From the leader: the receiver's copy differs from that of the majority, and must be copied again.
+    Outvoted,
 }
 
 /// Salvaged entries from a server's log, for a star without members.

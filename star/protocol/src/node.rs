@@ -6,6 +6,7 @@ use bytes::Bytes;
 use star_core::{
     ClusterState,
     collections::Set,
+    error::ErrorCode,
     ids::{Epoch, Incarnation, ServerId, StarId},
     key::Key,
     message::{Condition, ObjectRequest, RequestBody, ResponseBody},
@@ -25,7 +26,7 @@ use star_core::{
 
 use super::{
     catch_up::learns_without_space,
-    commit_order::{BARRIER_TIMEOUT, end_of_order},
+    commit_order::end_of_order,
     config::{Bug, NodeConfig},
     context::{Context, Shared},
     journal::{Attachment, JournalBug},
@@ -190,7 +191,7 @@ impl<S: Store> StarNode<S> {
                     }
                     self.review_barriers(effects);
                     self.shared.journal.cluster(&cluster);
-                    self.shared.probes.set_cluster(&cluster, self.config.me);
+                    self.shared.probes.set_cluster(self.shared.now, &cluster, self.config.me);
                     self.choose_clocks();
                     self.send_wall_clock(effects);
                 }
@@ -244,6 +245,31 @@ impl<S: Store> StarNode<S> {
                 replica.verify(cx.shared);
             }
         }
+    }
+
+    /// Lifts the barriers whose writes can commit, and commits both sides in one step.
+    #[inline]
+    fn lift_barriers<E: Effects<Message>>(&mut self, effects: &mut E) {
+        if self.shared.barriers.lift(&self.config, &self.replicas) {
+            self.each_replica(effects, |replica, cx| replica.advance_committed(cx));
+        }
+    }
+
+    /// Drops all barriers if one of them cannot hold. The awaited writes get an error, because a later one may overtake them.
+    fn review_barriers<E: Effects<Message>>(&mut self, effects: &mut E) {
+        if self.shared.barriers.all_hold(self.shared.now, &self.config, &self.replicas) {
+            return;
+        }
+        let text = "a shard has stalled or changed its leader during pipelined writes, so this write may or may not be applied, also after \
+                    later ones. Retry with the same request_id";
+        let unfinished = ResponseBody::error(ErrorCode::Unfinished, text);
+        while let Some(awaited) = self.shared.barriers.pop() {
+            let (Replica { order, buffer, .. }, mut cx) = self.parts(awaited.star.0.into(), effects);
+            if let Some(asker) = order.get(awaited.seq).and_then(|stamp| buffer.get_mut(&stamp.write)?.asker.take()) {
+                cx.answer(asker, &unfinished, &[]);
+            }
+        }
+        self.each_replica(effects, |replica, cx| replica.advance_committed(cx));
     }
 
     /// Goes on with what has waited for values from the disk.
@@ -393,7 +419,7 @@ impl<S: Store> Protocol for StarNode<S> {
         let write_at = |seq| buffer.get(&order.get(seq)?.write);
         let end = end_of_order(replica)
             .filter(|end| write_at(end.seq).is_some_and(|write| write.asker == Some(Asker::Client(token))))?;
-        let is_old = |write: &Buffered| self.shared.now.since(write.said_at) >= BARRIER_TIMEOUT;
+        let is_old = |write: &Buffered| self.shared.now.since(write.arrived_at) >= self.config.barrier_timeout;
         // A stalled shard would delay the others again.
         (!write_at(order.committed().next()).is_some_and(is_old)).then_some(end)
     }

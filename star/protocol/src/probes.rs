@@ -1,7 +1,8 @@
-//! Finds the servers that delay writes, by probes that take the path of a write: the link, the server's thread, and a sync of its journal.
+//! Finds the server that makes commits late, by probes that take the path of a write: the link, the server's thread, and a sync of its
+//! journal.
 //!
-//! Acks cannot show who is late. On a lap one slow server delays them all, and only the leader sees them. A demoted
-//! server sends none. So each server probes its peers directly, but only while writes flow or while it reports one of them.
+//! Acks alone cannot show that. On a lap one slow server delays them all, a sick leader misjudges them, and a demoted server sends none.
+//! So the members probe each other while commits are late, and while they report a peer. A healthy cluster sends no probes.
 //!
 //! Probes travel out of band. Behind large values they would measure who sends the most, and not who is sick.
 
@@ -13,6 +14,7 @@ use std::{
     time::Duration,
 };
 
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use star_core::{
     ClusterState,
@@ -20,19 +22,32 @@ use star_core::{
     protocol::{Effects, TICK_MS},
     store::{Store, prelude::*},
     time::Time,
+    view::Symptom,
 };
 
-use self::delays::{Delays, INTERVAL, Sample};
+use self::delays::{Delays, INTERVAL, MARGIN, Sample};
 use crate::{
-    context::{Context, Io},
+    commit_progress::CommitProgress,
+    context::{Context, Io, Shared},
     message::{Body, Message},
     node::StarNode,
 };
 
 /// The time between two probes of a peer, in ms. It varies, because a delay with the same period, as of a CPU quota, would seem constant.
 const PAUSE_MS: Range<u64> = 50..130;
-/// For how long probes continue after the last write.
-const PROBE_AFTER_WRITES: Duration = Duration::from_secs(3);
+/// For how long probes continue after the last late commit.
+const PROBE_AFTER_DELAY: Duration = Duration::from_secs(3);
+/// For how long new peers are probed, so that their distance is known before a queue can hide it.
+const PROBE_NEW_PEERS: Duration = Duration::from_secs(1);
+/// Ticks are regular for this long after a commit, because the server is not idle yet.
+const REGULAR_TICKS: Duration = Duration::from_millis(400);
+/// A peer that has not replied for this long is late, although no reply shows it.
+const SILENT_AFTER: Duration = Duration::from_secs(1);
+/// One probe in so many, and its reply, have a payload. That finds a path that drops large packets.
+const PAYLOAD_EVERY: u64 = 8;
+const PAYLOAD_BYTES: usize = 4 << 10;
+/// A payload of this size also finds a thin link. To a distant peer it would take several round trips.
+const PAYLOAD_BYTES_MAX: usize = 64 << 10;
 /// The most probes that wait for a sync. Further ones get no reply.
 const WAITING_MAX: usize = 4096;
 /// A server that sends or receives this much of a copy in one interval has a busy disk for a good reason. Demoting it would end the copy.
@@ -62,23 +77,35 @@ struct Waiting {
     arrived: Time,
     stall: Duration,
     batch: u64,
+    payload_bytes: usize,
+}
+
+#[derive(Debug)]
+struct Peer {
+    incarnation: Incarnation,
+    /// Whether this server's record reports it. Only probes can show that it has recovered.
+    is_reported: bool,
+    /// When the first probe since its last reply was sent.
+    unanswered_since: Option<Time>,
 }
 
 /// A server's probes of its peers, and its replies to theirs.
 #[derive(Debug, Default)]
 pub(crate) struct Probes {
-    peers: BTreeMap<ServerId, Incarnation>,
-    /// Whether this server's record reports a peer. Only probes can show that it has recovered.
-    reports_peer: bool,
-    /// The number of commits at the last tick.
-    committed: u64,
-    runs_until: Time,
+    peers: BTreeMap<ServerId, Peer>,
+    /// The number of commits at the last tick, and until when ticks are regular because of them.
+    committed: (u64, Time),
+    /// Until when this server probes because it has seen a delay, because a peer has, and because of new peers.
+    delayed_until: Time,
+    asked_until: Time,
+    new_peers_until: Time,
     next_at: Time,
+    rounds: u64,
     /// The journal's last batch at the last probe.
     batch: u64,
     /// Until when replies may have waited behind large values.
     bulk_until: Time,
-    /// The last tick, if probes were sent then.
+    /// The last tick, if the next one is regular.
     ticked_at: Option<Time>,
     /// The most that a tick was late since the last probe.
     tick_delay: Duration,
@@ -94,22 +121,33 @@ pub(crate) struct Probes {
 
 impl Probes {
     /// Chooses the peers: those that share a star with `me`, and those that it reports.
-    pub(crate) fn set_cluster(&mut self, cluster: &ClusterState, me: ServerId) {
+    pub(crate) fn set_cluster(&mut self, now: Time, cluster: &ClusterState, me: ServerId) {
         let Some(own) = cluster.server(me) else { return };
         let views = cluster.stars.iter().filter(|view| view.is_member(me));
         let sharing: BTreeSet<ServerId> = views.flat_map(|view| view.members.iter().copied()).collect();
-        let is_reported = |id: ServerId| own.symptom_of(id).is_some();
-        let peers = cluster.data_servers().filter(|server| {
-            !cluster.share_machine(me, server.id) && (sharing.contains(&server.id) || is_reported(server.id))
-        });
-        self.peers = peers.map(|server| (server.id, server.incarnation)).collect();
-        self.reports_peer = self.peers.keys().any(|id| is_reported(*id));
+        let before = std::mem::take(&mut self.peers);
+        for server in cluster.data_servers().filter(|server| !cluster.share_machine(me, server.id)) {
+            let is_reported = own.symptom_of(server.id).is_some();
+            if is_reported || sharing.contains(&server.id) {
+                let known = before.get(&server.id).filter(|peer| peer.incarnation == server.incarnation);
+                if known.is_none() {
+                    self.new_peers_until = now + PROBE_NEW_PEERS;
+                }
+                let unanswered_since = known.and_then(|peer| peer.unanswered_since);
+                self.peers.insert(server.id, Peer { incarnation: server.incarnation, is_reported, unanswered_since });
+            }
+        }
         self.delays.retain(|id, incarnation| cluster.server(id).is_some_and(|one| one.incarnation == incarnation));
     }
 
     /// Returns whether probes are sent. Ticks must then be regular, because late ones count as this server's own delay.
     pub(crate) fn are_running(&self, now: Time) -> bool {
-        !self.peers.is_empty() && (self.reports_peer || now < self.runs_until)
+        !self.peers.is_empty() && (now < self.new_peers_until || self.has_suspicion(now))
+    }
+
+    fn has_suspicion(&self, now: Time) -> bool {
+        now < self.delayed_until.max(self.asked_until)
+            || self.peers.values().any(|peer| peer.is_reported || peer.unanswered_since.is_some())
     }
 
     /// Records a part of a copy that this server has sent or received.
@@ -123,17 +161,25 @@ impl Probes {
         }
     }
 
-    pub(crate) fn on_reply(&mut self, now: Time, from: ServerId, reply: &ProbeReply) {
-        if let Some(incarnation) = self.peers.get(&from) {
+    pub(crate) fn on_reply(&mut self, now: Time, from: ServerId, reply: &ProbeReply, progress: &CommitProgress) {
+        let is_behind_values = self.is_behind_values(now, from, progress);
+        if let Some(peer) = self.peers.get_mut(&from) {
+            peer.unanswered_since = None;
             let sample = Sample {
                 round_trip: now.since(Time(reply.sent_ns)),
                 sync_wait: Duration::from_micros(reply.sync_wait_us),
                 stall: Duration::from_micros(reply.stall_us),
-                is_behind_values: now < self.bulk_until,
+                is_behind_values,
                 is_copying: reply.is_copying,
+                is_unanswered: false,
             };
-            self.delays.record(from, *incarnation, sample);
+            self.delays.record(from, peer.incarnation, sample);
         }
+    }
+
+    /// Returns whether large values may delay a peer's replies. Those that crawl over a local link excuse nothing.
+    fn is_behind_values(&self, now: Time, peer: ServerId, progress: &CommitProgress) -> bool {
+        now < self.bulk_until && (self.delays.is_distant(peer) || progress.is_explained_by_load(false))
     }
 
     /// Records by how much the next tick is late, and returns the longest delay that a probe may just have met.
@@ -148,22 +194,56 @@ impl Probes {
     }
 
     /// Keeps a probe until the journal has synced `batch`.
-    fn enqueue(&mut self, now: Time, from: ServerId, sent: Time, batch: u64) {
+    fn enqueue(&mut self, now: Time, from: ServerId, sent: Time, batch: u64, payload_bytes: usize) {
         if self.waiting.len() < WAITING_MAX {
             let stall = self.record_stall(now);
-            self.waiting.push_back(Waiting { from, sent, arrived: now, stall, batch });
+            self.waiting.push_back(Waiting { from, sent, arrived: now, stall, batch, payload_bytes });
         }
     }
 
-    /// Returns whether a probe is due.
-    fn on_tick(&mut self, now: Time, committed: u64, has_pending_writes: bool) -> bool {
-        if std::mem::replace(&mut self.committed, committed) != committed || has_pending_writes {
-            self.runs_until = now + PROBE_AFTER_WRITES;
+    /// Returns whether a probe is due. Writes also wait while this server's thread stands still, before it has read them.
+    fn on_tick(&mut self, now: Time, committed: u64, oldest_write_age: Duration) -> bool {
+        let stall = self.record_stall(now);
+        if oldest_write_age > MARGIN || (stall > MARGIN && self.ticked_at.is_some_and(|at| at < self.committed.1)) {
+            self.delayed_until = now + PROBE_AFTER_DELAY;
+        }
+        if self.committed.0 != committed {
+            self.committed = (committed, now + REGULAR_TICKS);
         }
         let are_running = self.are_running(now);
-        self.record_stall(now);
-        self.ticked_at = are_running.then_some(now);
+        self.ticked_at = (are_running || now < self.committed.1).then_some(now);
+        if !are_running {
+            self.tick_delay = Duration::ZERO;
+        }
         are_running && now >= self.next_at
+    }
+
+    /// Counts a probe to each peer as sent, and returns the sizes of their payloads. A peer's silence counts like a late reply.
+    fn start_round(&mut self, now: Time, progress: &CommitProgress) -> Vec<(ServerId, usize)> {
+        self.next_at = now + pause_after(now);
+        if !self.has_suspicion(now) {
+            return self.peers.keys().map(|id| (*id, 0)).collect();
+        }
+        self.rounds += 1;
+        let mut payloads = Vec::new();
+        for (id, peer) in &self.peers {
+            let silence = peer.unanswered_since.map_or(Duration::ZERO, |since| now.since(since));
+            if silence > SILENT_AFTER {
+                self.delayed_until = now + PROBE_AFTER_DELAY;
+                let is_behind_values = self.is_behind_values(now, *id, progress);
+                let sample = Sample { round_trip: silence, is_behind_values, is_unanswered: true, ..Sample::default() };
+                self.delays.record(*id, peer.incarnation, sample);
+            }
+            // Fast commits prove that no member's link is thin.
+            let may_be_thin = !self.delays.is_distant(*id) && (peer.is_reported || !progress.is_fast());
+            let bytes = if may_be_thin { PAYLOAD_BYTES_MAX } else { PAYLOAD_BYTES };
+            let has_payload = self.rounds.is_multiple_of(PAYLOAD_EVERY) && silence <= SILENT_AFTER;
+            payloads.push((*id, if has_payload { bytes } else { 0 }));
+        }
+        for peer in self.peers.values_mut() {
+            peer.unanswered_since.get_or_insert(now);
+        }
+        payloads
     }
 }
 
@@ -173,48 +253,63 @@ fn pause_after(now: Time) -> Duration {
     Duration::from_millis(PAUSE_MS.start + hash % (PAUSE_MS.end - PAUSE_MS.start))
 }
 
+fn payload(bytes: usize) -> Bytes {
+    vec![0; bytes.min(PAYLOAD_BYTES_MAX)].into()
+}
+
 impl<I: Io> Context<'_, I> {
-    pub(crate) fn on_probe(&mut self, from: ServerId, sent: Time) {
-        // A demoted server gets no writes, so its disk would seem to have recovered.
-        let is_demoted = self.shared.cluster.as_ref().is_some_and(|cluster| cluster.is_demoted(self.config.me));
-        if is_demoted && self.shared.probes.waiting.is_empty() && self.store.disk_trouble().is_none() {
-            self.shared.journal.force_batch(self.config.incarnation);
+    pub(crate) fn on_probe(&mut self, from: ServerId, sent: Time, sees_delay: bool, payload_bytes: usize) {
+        let Shared { probes, journal, cluster, .. } = &mut *self.shared;
+        if sees_delay {
+            probes.asked_until = self.now + PROBE_AFTER_DELAY;
         }
-        self.shared.probes.enqueue(self.now, from, sent, self.shared.journal.last_batch());
+        // A demoted server gets no writes, so its disk would seem to have recovered.
+        let is_demoted = cluster.as_ref().is_some_and(|cluster| cluster.is_demoted(self.config.me));
+        if is_demoted && probes.waiting.is_empty() && self.store.disk_trouble().is_none() {
+            journal.force_batch(self.config.incarnation);
+        }
+        probes.enqueue(self.now, from, sent, journal.last_batch(), payload_bytes);
     }
 }
 
 impl<S: Store> StarNode<S> {
-    /// Returns the peers that are persistently slower than this server and the others.
-    pub fn slow_peers(&self) -> Vec<ServerId> {
-        self.shared.probes.delays.slow_peers().collect()
+    /// Returns the peers that persistently delay writes, each with its most specific symptom.
+    pub fn slow_peers(&self) -> Vec<(ServerId, Symptom)> {
+        let slow = self.shared.probes.delays.slow_peers().map(|id| (id, Symptom::Slow));
+        slow.chain(self.shared.progress.reports()).collect::<BTreeMap<_, _>>().into_iter().collect()
     }
 
-    /// Sends the probes that are due. Runs with each tick.
+    /// Measures the progress of commits, and sends the probes that are due. Runs with each tick.
     pub(crate) fn send_probes<E: Effects<Message>>(&mut self, effects: &mut E) {
-        let now = self.shared.now;
-        let Some(cluster) = self.shared.cluster.as_deref().filter(|_| self.config.probes_peers) else { return };
-        self.shared.probes.delays.on_tick(now, |one, other| cluster.share_machine(one, other));
-        if !self.shared.probes.on_tick(now, self.shared.counters.committed, self.shared.own.count > 0) {
+        let Shared { now, probes, progress, cluster, counters, .. } = &mut self.shared;
+        let now = *now;
+        let Some(cluster) = cluster.as_deref().filter(|_| self.config.probes_peers) else { return };
+        progress.on_tick(now, &self.config, &self.replicas, |peer| probes.delays.is_distant(peer));
+        probes.delays.on_tick(now, |one, other| cluster.share_machine(one, other));
+        if !probes.on_tick(now, counters.committed, progress.oldest_age()) {
             return;
         }
         if self.has_under_way(BULK_BYTES_MIN) {
             self.shared.probes.bulk_until = now + INTERVAL;
         }
-        if let Some(probe) = self.in_any_star(Body::Probe { sent_ns: now.0 }) {
-            self.shared.probes.peers.keys().for_each(|peer| effects.send_out_of_band(*peer, &probe));
+        let payloads = self.shared.probes.start_round(now, &self.shared.progress);
+        let sees_delay = now < self.shared.probes.delayed_until;
+        if let Some(probe) = self.in_any_star(Body::Probe { sent_ns: now.0, sees_delay }) {
+            for (peer, bytes) in payloads {
+                effects.send_out_of_band(peer, &Message { tail: payload(bytes), ..probe.clone() });
+            }
         }
         // This server probes itself too, so that a load on all servers is not blamed on its only peer.
-        let probes = &mut self.shared.probes;
-        probes.next_at = now + pause_after(now);
+        let Shared { probes, journal, .. } = &mut self.shared;
         // A demoted peer syncs for each probe. Without a sync here, any slow disk would seem worse than this one.
-        let has_written = probes.batch != self.shared.journal.last_batch();
-        if probes.reports_peer && !has_written && probes.waiting.is_empty() && self.store.disk_trouble().is_none() {
-            self.shared.journal.force_batch(self.config.incarnation);
+        let has_written = probes.batch != journal.last_batch();
+        let reports_peer = probes.peers.values().any(|peer| peer.is_reported);
+        if reports_peer && !has_written && probes.waiting.is_empty() && self.store.disk_trouble().is_none() {
+            journal.force_batch(self.config.incarnation);
         }
-        probes.batch = self.shared.journal.last_batch();
+        probes.batch = journal.last_batch();
         let due = now - std::mem::take(&mut probes.tick_delay);
-        probes.enqueue(now, self.config.me, due, probes.batch);
+        probes.enqueue(now, self.config.me, due, probes.batch, 0);
     }
 
     /// Replies to the probes whose batch is synced. Runs at the end of each turn.
@@ -242,7 +337,7 @@ impl<S: Store> StarNode<S> {
                 is_copying: now < self.shared.probes.copies_until,
             };
             if let Some(message) = self.in_any_star(Body::ProbeReply(reply)) {
-                effects.send_out_of_band(probe.from, &message);
+                effects.send_out_of_band(probe.from, &Message { tail: payload(probe.payload_bytes), ..message });
             }
         }
     }
@@ -259,9 +354,12 @@ mod tests {
     use super::*;
 
     const PEER: ServerId = ServerId(1);
+    const ON_TIME: Duration = Duration::from_millis(5);
+    const LATE: Duration = Duration::from_millis(60);
 
-    fn probes() -> Probes {
-        Probes { peers: [(PEER, Incarnation(1))].into(), ..Probes::default() }
+    fn probes(is_reported: bool) -> Probes {
+        let peer = Peer { incarnation: Incarnation(1), is_reported, unanswered_since: None };
+        Probes { peers: [(PEER, peer)].into(), ..Probes::default() }
     }
 
     fn at(ms: u64) -> Time {
@@ -269,32 +367,38 @@ mod tests {
     }
 
     #[test]
-    fn an_idle_server_probes_only_while_it_reports_a_peer() {
-        let mut probes = probes();
-        assert!(!probes.on_tick(at(1_000), 0, false));
-        assert!(probes.on_tick(at(2_000), 1, false));
-        assert!(probes.on_tick(at(4_900), 1, false));
-        assert!(!probes.on_tick(at(5_000), 1, false));
-        assert!(probes.on_tick(at(6_000), 1, true), "a write that cannot commit");
-        probes.reports_peer = true;
-        assert!(probes.on_tick(at(60_000), 1, false));
+    fn a_server_probes_only_after_a_late_commit_and_while_it_reports_a_peer() {
+        let mut unreported = probes(false);
+        assert!(!(50..100).any(|tick| unreported.on_tick(at(tick * TICK_MS), tick, ON_TIME)));
+        assert!(unreported.on_tick(at(2_000), 99, LATE));
+        assert!((101..250).all(|tick| unreported.on_tick(at(tick * TICK_MS), 99, ON_TIME)));
+        assert!(!unreported.on_tick(at(5_000), 99, ON_TIME));
+        assert!(probes(true).on_tick(at(60_000), 0, Duration::ZERO));
+    }
+
+    #[test]
+    fn a_late_tick_starts_probes_unless_the_server_is_idle() {
+        let mut probes = probes(false);
+        assert!(!probes.on_tick(at(1_000), 0, Duration::ZERO));
+        assert!(!probes.on_tick(at(1_250), 1, Duration::ZERO));
+        assert!(probes.on_tick(at(1_550), 1, Duration::ZERO));
     }
 
     #[test]
     fn probes_that_waited_for_the_thread_report_its_stall_before_and_after_the_late_tick() {
-        let mut probes = probes();
-        probes.on_tick(at(1_000), 1, false);
+        let mut probes = probes(false);
+        probes.on_tick(at(1_000), 1, LATE);
         let stall = Duration::from_millis(300 - TICK_MS);
         assert_eq!(probes.record_stall(at(1_300)), stall);
-        probes.on_tick(at(1_300), 1, false);
+        probes.on_tick(at(1_300), 1, LATE);
         assert_eq!(probes.record_stall(at(1_301)), stall);
-        (1..=5).for_each(|tick| _ = probes.on_tick(at(1_300 + tick * TICK_MS), 1, false));
+        (1..=5).for_each(|tick| _ = probes.on_tick(at(1_300 + tick * TICK_MS), 1, LATE));
         assert_eq!(probes.record_stall(at(1_301 + 5 * TICK_MS)), Duration::ZERO);
     }
 
     #[test]
     fn only_a_large_copy_excuses_a_server() {
-        let mut probes = probes();
+        let mut probes = probes(false);
         (0..100).for_each(|second| probes.record_copy(at(second * 1_000), 256 << 10));
         assert_eq!(probes.copies_until, Time::ZERO);
         (0..4).for_each(|_| probes.record_copy(at(200_000), 256 << 10));

@@ -319,6 +319,7 @@ impl Replica {
         self.continue_writes(cx, keys);
         self.run_learner(cx, Learner::resume);
         self.continue_collection(cx);
+        self.with_scrub(|scrub, shard| scrub.answer(cx, shard));
     }
 
     /// At the leader: another server asks which write to a key is the latest.

@@ -20,7 +20,7 @@ use star_core::{
 pub(crate) use self::parts::{Copying, Durability, WaitingReads};
 use super::{
     acks::{Followers, LeaderLink},
-    catch_up::{Reply, Request},
+    catch_up::{Decision, Reply, Request},
     cold_keys::KeyWaits,
     config::Bug,
     context::{Context, Io, Shared},
@@ -34,6 +34,7 @@ use super::{
     peer_batch::sections,
     read::Read,
     retransmit::Obstacle,
+    scrub::{Scrub, Shard},
     sessions::Sessions,
     space::Space,
     uncommitted_writes::UncommittedWrites,
@@ -80,6 +81,7 @@ pub struct Replica {
     pub(crate) reads: WaitingReads,
     pub(crate) copy: Copying,
     pub(crate) disk: Durability,
+    pub(crate) scrub: Scrub,
     pub(crate) leaving: GracefulLeave,
     /// Whether this turn had to do with this star: then the end of the turn looks at it.
     pub(crate) is_touched: bool,
@@ -103,6 +105,7 @@ pub(crate) struct Buffered {
     pub(crate) is_own: bool,
     /// At the origin: who waits for it.
     pub(crate) asker: Option<Asker>,
+    pub(crate) arrived_at: Time,
     /// At the origin: when it was last sent, and how often before.
     pub(crate) said_at: Time,
     pub(crate) repeats: u32,
@@ -121,6 +124,7 @@ impl Buffered {
             epoch,
             is_own: false,
             asker: None,
+            arrived_at: now,
             said_at: now,
             repeats: 0,
         }
@@ -257,8 +261,11 @@ impl Replica {
                 self.on_snapshot_piece(cx, from, (owner, offset, is_last), &message.tail);
             }
             Body::SnapshotReceived { owner, bytes } => self.on_snapshot_received(cx, from, owner, bytes),
-            Body::Probe { sent_ns } => cx.on_probe(from, Time(sent_ns)),
-            Body::ProbeReply(reply) => cx.shared.probes.on_reply(cx.now, from, &reply),
+            Body::Probe { sent_ns, sees_delay } => cx.on_probe(from, Time(sent_ns), sees_delay, message.tail.len()),
+            Body::ProbeReply(reply) => cx.shared.probes.on_reply(cx.now, from, &reply, &cx.shared.progress),
+            Body::AskDigests { after } => self.with_scrub(|scrub, shard| scrub.on_request(cx, shard, after)),
+            Body::Digests(part) => self.with_scrub(|scrub, shard| scrub.on_digests(cx, shard, from, part)),
+            Body::Outvoted => self.scrub.is_outvoted |= from == self.view.leader,
             Body::AskCopy => {
                 let state = self.copy_state(cx);
                 self.send(cx, from, Body::Copy(state));
@@ -318,6 +325,19 @@ impl Replica {
             && (self.installed || !self.view.exists() || self.view.peers().is_empty())
     }
 
+    pub(crate) fn with_scrub(&mut self, act: impl FnOnce(&mut Scrub, Shard<'_>)) {
+        act(&mut self.scrub, Shard { view: &self.view, committed: self.order.committed(), recent: &self.copy.recent });
+    }
+
+    /// Has an outvoted server compare all its keys with a member's, once it is a learner again.
+    fn restart_outvoted_copy(&mut self, cx: &mut Context<'_, impl Io>) {
+        if self.scrub.is_outvoted && self.view.learners.contains(&cx.me()) && self.view.serving().next().is_some() {
+            self.scrub.is_outvoted = false;
+            cx.shared.counters.replicas_repaired += 1;
+            self.run_learner(cx, |_, _| Some(Decision::Restart));
+        }
+    }
+
     /// Some time has passed.
     pub(crate) fn on_tick(&mut self, cx: &mut Context<'_, impl Io>) {
         self.write_clock.invalidate();
@@ -329,6 +349,8 @@ impl Replica {
         self.retransmit(cx);
         self.ask_reads_again(cx);
         self.handle_index_damage(cx);
+        self.with_scrub(|scrub, shard| scrub.on_tick(cx, shard));
+        self.restart_outvoted_copy(cx);
         self.tend_catch_up(cx);
         self.watch_join(cx);
         self.repair_log(cx);

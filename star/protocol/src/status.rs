@@ -12,7 +12,7 @@ use star_core::{
     store::Store,
 };
 
-use super::{catch_up::stall, node::StarNode};
+use super::{catch_up::stall, commit_progress::oldest_write_age, node::StarNode};
 
 /// What a server knows of its control plane, for people.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -121,6 +121,8 @@ impl<S: Store> StarNode<S> {
             leader: replica.view.leader,
             objects_scanned: replica.copy.learner.objects_scanned(),
             writes_behind: replica.copy.learner.writes_behind(),
+            oldest_write_ms: oldest_write_age(replica, self.config.me, self.shared.now).as_millis() as u64,
+            scrub: replica.view.is_leader().then(|| replica.scrub.status(self.shared.now, false)),
         };
         let (mut counters, readers) = (self.shared.counters, self.store.readers_usage());
         counters.reads_clean += readers.map_or(0, |readers| readers.reads);

@@ -272,6 +272,7 @@ mod tests {
             epoch,
             is_own: false,
             asker: None,
+            arrived_at: said_at,
             said_at,
             repeats,
         }

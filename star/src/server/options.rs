@@ -153,6 +153,7 @@ impl ServerOptions {
                 catch_up_bytes_max: limits.budget().share(star_core::memory::Consumer::CatchUp),
                 assembly_bytes_max: limits.budget().assembly_bytes() as usize,
                 repair_after: Duration::from_millis(replication.repair_after_ms),
+                barrier_timeout: Duration::from_secs(4) + 2 * Duration::from_millis(config.control.lease_ttl_ms),
                 ..NodeConfig::new(ServerId::default(), name, Incarnation::default(), stars)
             },
             limits: limits.server(),

@@ -258,7 +258,7 @@ impl<P: Protocol> Handler<'_, P> {
                     connection.peer = Some(hello.server);
                 }
                 if !state.io.is_failed(hello.server) {
-                    state.reach.greeted(hello.server, self.now);
+                    state.reach.greeted(hello.server);
                     state.io.greeted(hello.server, ticket, self.id);
                 }
                 Next::Read

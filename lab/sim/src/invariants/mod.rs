@@ -156,6 +156,10 @@ impl Checks {
         let scene = Scene { servers, book, now, stars: self.stars };
         let Some(node) = scene.node(server) else { return Ok(()) };
         node.check().map_err(|what| format!("server {server}: {what}"))?;
+        // `agreement` finds real differences first.
+        if node.as_star().is_some_and(|star| star.counters().replica_differences > 0) {
+            return Err(format!("a scrub finds no difference between equal replicas: server {server} has found one"));
+        }
         let (mut serving, mut moved, mut unknown, mut resuming) = (0, 0, 0, 0);
         for star in (0..self.stars).map(StarId) {
             let glance: Glance = node.glance(star);

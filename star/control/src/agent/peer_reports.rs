@@ -71,12 +71,12 @@ impl Peer {
     fn update_report(&mut self, now: Time, symptom: Option<Symptom>, is_demoted: bool, bug: Option<DemotionBug>) {
         let well_for = now.since(self.symptom_at);
         if self.reported.is_none() {
-            self.reported = symptom;
             self.was_demoted = false;
             if well_for >= FORGET_AFTER {
                 self.backoff = Duration::ZERO;
             }
         }
+        self.reported = self.reported.max(symptom);
         if is_demoted && self.reported.is_some() && !std::mem::replace(&mut self.was_demoted, true) {
             self.backoff = (2 * self.backoff).clamp(BACKOFF_MIN, BACKOFF_MAX);
         }
@@ -93,8 +93,8 @@ impl Peer {
 pub(super) struct PeerReports {
     /// Whether this server's configuration allows demotions. `None` if it reports nobody.
     allows_demotion: Option<bool>,
-    /// The peers that the probes show as slow.
-    slow: Vec<ServerId>,
+    /// The peers that delay writes, as the server has measured it.
+    slow: Vec<(ServerId, Symptom)>,
     peers: BTreeMap<ServerId, Peer>,
     /// When this server, or half of all servers, last had no lease. Losses around that time are the control plane's.
     outage_at: Time,
@@ -108,8 +108,8 @@ impl Agent {
         self.peer_reports.allows_demotion = Some(allows_demotion);
     }
 
-    /// Sets the peers that the server's probes show as slow. The agent reads them at least once in a lease.
-    pub fn set_slow_peers(&mut self, slow: &[ServerId]) {
+    /// Sets the peers that delay the server's writes. The agent reads them at least once in a lease.
+    pub fn set_slow_peers(&mut self, slow: &[(ServerId, Symptom)]) {
         slow.clone_into(&mut self.peer_reports.slow);
     }
 
@@ -155,8 +155,11 @@ impl PeerReports {
             }
             peer.record_lease(now, alive.contains(&server.id), self.outage_at + 2 * ttl);
             let flaps = peer.is_flapping(now) && self.bug != Some(DemotionBug::FlappingIgnored);
-            let is_slow = self.slow.contains(&server.id) && self.bug != Some(DemotionBug::SlowPeerIgnored);
-            let symptom = if flaps { Some(Symptom::Flapping) } else { is_slow.then_some(Symptom::Slow) };
+            // A lost lease or a broken link has a remedy of its own.
+            let counts = alive.contains(&server.id) && state.reach(me, server.id);
+            let slow = self.slow.iter().filter(|_| counts && self.bug != Some(DemotionBug::SlowPeerIgnored));
+            let measured = slow.filter(|(id, _)| *id == server.id).map(|(_, symptom)| *symptom);
+            let symptom = measured.chain(flaps.then_some(Symptom::Flapping)).max();
             let before = peer.reported;
             peer.update_report(now, symptom, server.is_demoted(), self.bug);
             log_report(&server.name, before, peer.reported);
@@ -181,7 +184,8 @@ impl PeerReports {
 }
 
 fn log_report(peer: &str, before: Option<Symptom>, after: Option<Symptom>) {
-    match after.filter(|_| before.is_none()) {
+    match after.filter(|_| before != after) {
+        Some(Symptom::Overdue) => warn!(peer, "a follower's acks are overdue, and writes wait for it"),
         Some(Symptom::Slow) => warn!(peer, "a peer is persistently slow, and delays writes"),
         Some(Symptom::Flapping) => warn!(peer, "a peer keeps losing its lease, and delays writes"),
         None if before.is_some() && after.is_none() => info!(peer, "a peer no longer delays writes"),
@@ -234,7 +238,7 @@ mod tests {
     fn a_report_outlasts_its_symptom_twice_as_long_after_each_relapse() {
         let mut observer = Observer::new();
         let mut relapse = |then_well_for| {
-            observer.reports.slow = vec![SICK];
+            observer.reports.slow = vec![(SICK, Symptom::Slow)];
             assert_eq!(observer.second(&[0, 1, 2]), [Impairment::Peer(SICK, Symptom::Slow)]);
             observer.reports.slow.clear();
             1 + observer.wait(then_well_for)
@@ -245,7 +249,7 @@ mod tests {
     #[test]
     fn a_report_about_a_member_ends_with_its_symptom() {
         let mut observer = Observer::new();
-        observer.reports.slow = vec![SICK];
+        observer.reports.slow = vec![(SICK, Symptom::Slow)];
         assert_eq!(observer.wait(1), 1);
         observer.reports.slow.clear();
         assert_eq!(observer.wait(1), 1);
@@ -293,7 +297,7 @@ mod tests {
         let mut observer = Observer::new();
         observer.reports.allows_demotion = Some(false);
         assert_eq!(observer.wait(1), 0);
-        observer.reports.slow = vec![SICK];
+        observer.reports.slow = vec![(SICK, Symptom::Slow)];
         assert_eq!(observer.second(&[0, 1, 2]), [Impairment::Peer(SICK, Symptom::Slow), Impairment::DemotionOff]);
     }
 }

@@ -154,7 +154,7 @@ impl Tending {
                 && report.ready == calm.ready
                 && report.cut.is_empty()
                 && self.stalled_joins.is_empty()
-                && self.copies.damaged_indexes.is_empty()
+                && self.copies.damaged_copies.is_empty()
                 && report.disk_trouble.is_none()
                 && report.offers.as_ref().is_none_or(Vec::is_empty)
                 && self.reach.is_calm()
@@ -285,7 +285,7 @@ impl Agent {
             .or_else(|| {
                 // Until then, a lease may belong to a server that has crashed together with this one.
                 let knows_others = now >= *knows_others_at && !is_patient;
-                replace_damaged(&state, me, &copies.damaged_indexes, wanted.replicas, &alive).filter(|_| knows_others)
+                replace_damaged(&state, me, &copies.damaged_copies, wanted.replicas, &alive).filter(|_| knows_others)
             })
             .or_else(|| may_withdraw.then(|| withdraw_claims(&state, me, &alive)).flatten())
             .or_else(|| {

@@ -4,7 +4,10 @@
 
 use std::collections::BTreeSet;
 
-use star_core::{ids::ServerId, view::Impairment};
+use star_core::{
+    ids::ServerId,
+    view::{Impairment, Symptom},
+};
 
 use super::{copies::needs_copy, leave::full_membership, machines};
 use crate::view::{ClusterState, ServerRecord, View};
@@ -66,7 +69,7 @@ pub(crate) fn next_demotion(
 }
 
 /// Returns whether enough machines report a server. A new demotion needs most other members of one of its stars. The others may
-/// get no writes.
+/// get no writes. A leader's report of overdue acks suffices alone, because nothing commits without them.
 fn is_reported(state: &ClusterState, server: &ServerRecord, was_demoted: bool, alive: &BTreeSet<ServerId>) -> bool {
     let counts = |id: &ServerId| alive.contains(id) && !state.share_machine(*id, server.id) && !state.is_demoted(*id);
     let reporters = machines(state, state.reporters_of(server.id).map(|(reporter, _)| reporter.id).filter(counts));
@@ -76,9 +79,9 @@ fn is_reported(state: &ClusterState, server: &ServerRecord, was_demoted: bool, a
         2 * peers.clone().filter(reports).count() > peers.count()
     };
     let mut views = state.stars.iter().filter(|view| view.is_member(server.id)).peekable();
-    server.standing.is_active()
-        && reporters >= REPORTERS_MIN
-        && (was_demoted || views.peek().is_none() || views.any(is_majority))
+    let is_overdue = state.reporters_of(server.id).any(|(by, symptom)| symptom == Symptom::Overdue && counts(&by.id));
+    let is_agreed = reporters >= REPORTERS_MIN && (was_demoted || views.peek().is_none() || views.any(is_majority));
+    server.standing.is_active() && (is_overdue || is_agreed)
 }
 
 /// Returns whether enough other machines can hold each star, and no writes wait for a copy.
@@ -92,7 +95,7 @@ fn is_dispensable(state: &ClusterState, machine: &str, replicas: Option<usize>, 
 
 #[cfg(test)]
 mod tests {
-    use star_core::{ids::Incarnation, view::Symptom};
+    use star_core::ids::Incarnation;
 
     use super::*;
     use crate::plan::{Placement, PlanConfig, plan_with, registered};
@@ -153,6 +156,15 @@ mod tests {
         assert_eq!(cluster.settle(), [0], "two reports keep it out");
         cluster.state.servers[2].set_impairments([]);
         assert_eq!(cluster.settle(), [0; 0]);
+    }
+
+    #[test]
+    fn one_report_of_overdue_acks_demotes_one_end_of_a_link() {
+        let mut cluster = Cluster::new(5, None);
+        cluster.report(&[0], Impairment::Peer(ServerId(2), Symptom::Overdue));
+        assert_eq!(cluster.settle(), [2]);
+        cluster.report(&[2], Impairment::Peer(ServerId(0), Symptom::Overdue));
+        assert_eq!(cluster.settle(), [2]);
     }
 
     #[test]

@@ -1,5 +1,7 @@
 //! Tests that pipelined writes commit in their order, whichever messages are late.
 
+use std::time::Duration;
+
 use star_core::{
     Key,
     ids::{Epoch, ServerId},
@@ -121,7 +123,7 @@ fn a_write_that_another_leader_may_reorder_is_not_acknowledged() {
 #[test]
 fn a_stalled_shard_delays_the_others_only_until_the_timeout() {
     let (mut cluster, [data, pointer], _) = with_late_data();
-    for _ in 0..BARRIER_TIMEOUT.as_millis() as u64 / TICK_MS {
+    for _ in 0..cluster.nodes[0].config().barrier_timeout.as_millis() as u64 / TICK_MS {
         assert!(!has(&cluster, 0, &pointer));
         cluster.now = cluster.now + Duration::from_millis(TICK_MS);
         cluster.turn(0, vec![Input::Tick]);

@@ -1,5 +1,7 @@
 //! Validates object requests, and turns them into the protocol's reads, writes and lists.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use compact_str::CompactString;
 use star_core::{
@@ -8,7 +10,7 @@ use star_core::{
     ids::{RequestId, StarId, Version},
     key::Key,
     message::{Condition, ObjectRequest, ObjectResponse, ReadPart, ResponseBody, WriteOptions},
-    object::{Attributes, CHUNKS_MAX, Expiry, Guard, NewTrailer, ObjectInfo, Run, RunId},
+    object::{Attributes, CHUNKS_MAX, Expiry, Guard, INTERNAL_PREFIX, NewTrailer, ObjectInfo, Run, RunId, salted},
     protocol::{Effects, Token},
     replication::{
         lists::{List, ListKind},
@@ -27,6 +29,11 @@ use crate::{
 
 /// The most runs of one object or hold: the number of parts that an S3 upload may have.
 const RUNS_MAX: usize = 10_000;
+
+/// A test write exceeds the usual MTU, and still travels in the leader's batch.
+const TEST_WRITE_BYTES: usize = 4 << 10;
+/// Test writes need no right to write, so a server makes only this many in a second, or one for each shard.
+const TEST_WRITES_PER_SECOND: u16 = 16;
 
 /// A request after its validation.
 enum Step {
@@ -160,6 +167,8 @@ impl<S: Store> StarNode<S> {
                 })?;
                 Step::Reply(ObjectResponse::Time(self.cluster_time(self.shared.now)).into())
             }
+            ObjectRequest::TestWrite { star } => self.test_write(star)?,
+            ObjectRequest::Scrub { star, starts } => self.scrub(star, starts)?,
             ObjectRequest::Read { key, part, if_version } => Step::Read(key, ReadKind::Object { part, if_version }),
             ObjectRequest::ReadChunk { run, index, range, .. } => {
                 let kind = ReadKind::Object { part: ReadPart::Bytes(range), if_version: None };
@@ -184,6 +193,35 @@ impl<S: Store> StarNode<S> {
                 Step::List(list)
             }
         })
+    }
+
+    /// Returns a write whose condition never holds. All members store and ack it like any other, and then discard it.
+    fn test_write(&mut self, star: StarId) -> Result<Step, ResponseBody> {
+        let stars = self.config.stars;
+        ensure(star.0 < stars, ErrorCode::BadRequest, || format!("the cluster has no shard {star}"))?;
+        let (until, count) = &mut self.shared.test_writes;
+        if self.shared.now >= *until {
+            (*until, *count) = (self.shared.now + Duration::from_secs(1), 0);
+        }
+        if *count >= stars.max(TEST_WRITES_PER_SECOND) {
+            return Ok(Step::Reply(ResponseBody::Done));
+        }
+        *count += 1;
+        let key = salted(format!("{INTERNAL_PREFIX}t"), star, stars);
+        let value = vec![0; self.config.value_bytes_max.min(TEST_WRITE_BYTES)].into();
+        Ok(write(key, Operation::Set(StoredEncoding::Raw), Condition::IfVersion(Version(1)), RequestId::Unnamed, value))
+    }
+
+    /// Returns the state of a shard's scrub at its leader. If it `starts`, a new pass begins first.
+    fn scrub(&mut self, star: StarId, starts: bool) -> Result<Step, ResponseBody> {
+        let replica = self.replicas.get_mut(usize::from(star.0)).filter(|replica| replica.view.is_leader());
+        let not_leader =
+            || ResponseBody::error(ErrorCode::NotServing, format!("this server does not lead shard {star}"));
+        let scrub = &mut replica.ok_or_else(not_leader)?.scrub;
+        if starts {
+            scrub.request();
+        }
+        Ok(Step::Reply(ObjectResponse::Scrub(scrub.status(self.shared.now, true)).into()))
     }
 
     /// Returns the write that sets or removes a guard in the shard of `key`, unless nothing would change.

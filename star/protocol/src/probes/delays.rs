@@ -27,7 +27,7 @@ const RECENT: usize = 3;
 /// The most samples of one peer in an interval. A stall of a minute causes fewer.
 const SAMPLES_MAX: usize = 1024;
 /// A reply is late if it takes this much longer than the distance and the other servers explain.
-const MARGIN: Duration = Duration::from_millis(50);
+pub(super) const MARGIN: Duration = Duration::from_millis(50);
 /// No distance on earth explains a longer round trip.
 const DISTANCE_MAX: Duration = Duration::from_millis(500);
 /// From this distance on, a link may be narrow and have a queue of any length.
@@ -51,6 +51,8 @@ pub(super) struct Sample {
     pub(super) is_behind_values: bool,
     /// Whether the peer copies stars, so that its disk is busier than the others.
     pub(super) is_copying: bool,
+    /// Whether no reply has come yet. The round trip is then the wait so far.
+    pub(super) is_unanswered: bool,
 }
 
 impl Sample {
@@ -106,8 +108,8 @@ const WITH_SYNC: usize = 1;
 #[derive(Debug, Default)]
 struct Series {
     current: Vec<Sample>,
-    /// The distance in each interval of the window; `None` without a reply.
-    distances: VecDeque<Option<Duration>>,
+    /// The distance in each of the last intervals that had a reply.
+    distances: VecDeque<Duration>,
     /// By [`WITHOUT_SYNC`] and [`WITH_SYNC`].
     measures: [Measure; 2],
     /// Whether it was copying at each reply of the last interval. The verdict on its disk then stays as it is.
@@ -121,15 +123,18 @@ impl Series {
         }
     }
 
-    /// Returns `None` if the window has no reply.
+    /// Returns `None` before the first interval with a reply.
     fn distance(&self) -> Option<Duration> {
-        self.distances.iter().flatten().min().copied()
+        self.distances.iter().min().copied()
     }
 
     fn end_interval(&mut self) {
         let samples = std::mem::take(&mut self.current);
-        let distance = samples.iter().map(|one| one.round_trip.saturating_sub(one.sync_wait).min(DISTANCE_MAX)).min();
-        push_bounded(&mut self.distances, distance, WINDOW);
+        let replies = samples.iter().filter(|one| !one.is_unanswered);
+        let distance = replies.map(|one| one.round_trip.saturating_sub(one.sync_wait).min(DISTANCE_MAX)).min();
+        if let Some(distance) = distance {
+            push_bounded(&mut self.distances, distance, WINDOW);
+        }
         let queue_max = if self.distance() >= Some(DISTANT) { Duration::MAX } else { LOCAL_QUEUE_MAX };
         let without_sync = |one: &Sample| one.delay_without_sync(distance.unwrap_or_default(), queue_max);
         let with_sync: Vec<Duration> =
@@ -170,6 +175,11 @@ impl Delays {
         self.peers.retain(|id, peer| is_current(*id, peer.incarnation));
     }
 
+    /// Returns whether a peer may be at another site.
+    pub(super) fn is_distant(&self, peer: ServerId) -> bool {
+        self.peers.get(&peer).and_then(|peer| peer.series.distance()).is_none_or(|distance| distance >= DISTANT)
+    }
+
     pub(super) fn slow_peers(&self) -> impl Iterator<Item = ServerId> {
         self.peers.iter().filter(|(_, peer)| peer.is_slow).map(|(id, _)| *id)
     }
@@ -182,7 +192,6 @@ impl Delays {
         self.interval_began = now;
         self.own.end_interval();
         self.peers.values_mut().for_each(|peer| peer.series.end_interval());
-        self.peers.retain(|_, peer| peer.series.distance().is_some());
         self.count_late(WITHOUT_SYNC, &share_machine);
         self.count_late(WITH_SYNC, &share_machine);
         for peer in self.peers.values_mut() {

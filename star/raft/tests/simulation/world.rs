@@ -7,7 +7,7 @@ use star_control::{
     PlanConfig, ReportChannels, ServerRecord, Standing, clock::PlaneClock, document::CLUSTER_KEY,
     embedded::ClusterTimes, plan::marked,
 };
-use star_core::{Incarnation, ServerId, Time};
+use star_core::{Incarnation, ServerId, Time, view::Symptom};
 use star_raft::{Member, RaftHost, RaftOptions, SlowDisk};
 use tempfile::TempDir;
 use tokio::{
@@ -37,7 +37,7 @@ pub(crate) struct World {
     /// Whether each process runs the clients of [`History`].
     pub(crate) has_clients: bool,
     /// The servers that the others' probes show as slow. `None` if the agents report no peer.
-    pub(crate) slow_servers: Option<watch::Sender<Vec<ServerId>>>,
+    pub(crate) slow_servers: Option<watch::Sender<Vec<(ServerId, Symptom)>>>,
     incarnations: u64,
     now: Time,
 }
@@ -183,7 +183,8 @@ impl World {
         process.runtime.spawn(async move {
             let found = plane.get(CLUSTER_KEY).await.expect("an answer").expect("a cluster document");
             let state = ClusterState::decode(&found.value).expect("a cluster document");
-            slow_servers.send_replace(vec![state.server_named(&format!("m{member}")).expect("it has registered").id]);
+            let id = state.server_named(&format!("m{member}")).expect("it has registered").id;
+            slow_servers.send_replace(vec![(id, Symptom::Slow)]);
         });
     }
 

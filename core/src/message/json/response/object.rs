@@ -25,6 +25,7 @@ pub(super) fn write(
         ObjectResponse::Entries { entries, more } => write_entries(entries, *more, out),
         ObjectResponse::Deleted { count, more } => write_text(out, &format!(r#""deleted":{count},"more":{more}"#)),
         ObjectResponse::Time(time) => write_text(out, &format!(r#""now_ms":{}"#, time.now_ms)),
+        ObjectResponse::Scrub(scrub) => write_text(out, &format!(r#""differences":{}"#, scrub.differences)),
     }
     out.push(b'}');
 }

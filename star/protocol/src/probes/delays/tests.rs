@@ -46,6 +46,7 @@ fn slow_seconds_with(load: Load, own: Latency<'_>, peers: &[Latency<'_>]) -> Vec
                 stall: if load.threads_stall { delay } else { Duration::ZERO },
                 is_behind_values: load.is_behind_values,
                 is_copying: load.is_copying,
+                is_unanswered: false,
             };
             delays.record(ServerId(id), Incarnation(1), sample);
         }
