@@ -25,7 +25,7 @@ pub(crate) struct Cluster {
     /// Senders, receivers and messages, in the order of sending.
     pub(crate) in_flight: VecDeque<(u16, u16, Message)>,
     /// The messages that wait for the next one on their link.
-    deferred: Vec<(u16, u16, Message)>,
+    pub(crate) deferred: Vec<(u16, u16, Message)>,
     /// The links of all delivered messages.
     pub(crate) delivered: Vec<(u16, u16)>,
     pub(crate) written: usize,

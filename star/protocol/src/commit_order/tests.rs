@@ -10,7 +10,7 @@ use star_core::{
 };
 
 use super::*;
-use crate::{Control, test_cluster::Cluster};
+use crate::{Control, Message, test_cluster::Cluster};
 
 const STARS: u16 = 4;
 const SMALL: usize = 10;

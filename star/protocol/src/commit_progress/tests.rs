@@ -24,6 +24,7 @@ fn is_probe(message: &Message) -> bool {
 fn run(cluster: &mut Cluster, seconds: u64, drops: impl Fn(u16, u16, &Message) -> bool) -> Reports {
     let mut blocked = Vec::new();
     for _ in 0..seconds * 1000 / TICK_MS {
+        cluster.in_flight.extend(cluster.deferred.drain(..));
         while let Some((from, to, message)) = cluster.in_flight.front() {
             let connection = (*from, *to, is_probe(message));
             if blocked.contains(&connection) || drops(*from, *to, message) {

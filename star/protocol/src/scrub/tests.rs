@@ -15,7 +15,8 @@ const KEY: &str = "0-250";
 fn cluster(servers: u16) -> Cluster {
     let mut cluster = Cluster::new(servers, |config| config.part_entries = 16);
     cluster.write(0, OBJECTS);
-    cluster.tick();
+    cluster.deliver_all();
+    cluster.send_deferred();
     cluster
 }
 
@@ -94,6 +95,7 @@ fn nothing_is_repaired_if_that_could_lose_an_object() {
 fn passes_begin_by_themselves_and_survive_lost_messages() {
     let mut cluster = cluster(3);
     plant(&mut cluster, 2, KEY, None);
+    cluster.tick();
     cluster.now = cluster.now + Duration::from_mins(59);
     (0..500).for_each(|_| cluster.tick());
     assert_eq!(outvoted(&cluster), [0; 0]);
