@@ -61,6 +61,12 @@ chaos() {
 
 chaos_status() { "$cargo" build --quiet --release && "$target/release/star" chaos --status "$@"; }
 
+# Each network fault three times, because the seed draws its server and its direction.
+network_faults() {
+    local faults=size,size-link,one-way,thin,reorder,reset
+    scripts/need.sh ip && chaos_status "$faults,$faults,$faults" --seconds 45 "$@"
+}
+
 python_libraries() { "$cargo" build --quiet --workspace --tests && scripts/python.sh soak "$target/debug/star"; }
 
 # The tests of the harness run nextest.
@@ -242,6 +248,8 @@ s3/memory s3_memory_tests
 s3/import import_tests
 s3/backup backup_test
 network/chaos chaos 300 --servers 3 --round-trips 20,110,250 --tls
+network/faults/3 network_faults --servers 3
+network/faults/5 network_faults --servers 5
 network/alerts alert_tests
 network/restarts measured_tests rolling_restarts
 network/overload measured_tests beside_busy_processes

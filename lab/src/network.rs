@@ -1,22 +1,27 @@
-//! The test network of `star compare --apart` and `star chaos --round-trips`: a network namespace for each server, with optional bandwidth
-//! limits or delays.
+//! The test network of `star compare --apart` and `star chaos`: a network namespace for each server, with optional bandwidth
+//! limits, delays or faults.
 //!
 //! A bridge joins the namespaces and the load generator.
 
 mod delay;
+mod fault;
 
 use std::{
     fmt,
     io::Write,
     process::{Command, Stdio},
     str::FromStr,
+    sync::PoisonError,
     time::Duration,
 };
 
 use star_cli::{error::CliError, output, processes::Host};
 
-pub(crate) use self::delay::{DelayMeter, DelayUsage};
 use self::delay::{DelayedLinks, Endpoint, PACKET_BYTES_MAX};
+pub(crate) use self::{
+    delay::{DelayMeter, DelayUsage},
+    fault::{Effect, PacketFault, Paths},
+};
 
 /// The address range that RFC 2544 reserves for benchmarks.
 const NETWORK: &str = "198.18";
@@ -153,6 +158,7 @@ impl Network {
     }
 
     /// Creates a namespace for each server, and a link for each pair. `round_trips_ms` is in the order ab, ac, bc, ad, bd, cd and so on.
+    /// A link without a value has no delay.
     pub(crate) fn with_round_trips(servers: usize, round_trips_ms: &[u16]) -> Result<Self, CliError> {
         let mut network = Self::create(servers, None)?;
         network.delay_links(ETHERNET_MTU, |from, to| {
@@ -171,6 +177,12 @@ impl Network {
     /// Returns the meter of the delayed links, if there are any.
     pub(crate) fn delay_meter(&self) -> Option<DelayMeter> {
         self.delayed.as_ref().map(|links| links.meter.clone())
+    }
+
+    /// Sets the fault of the delayed links, and returns the previous one.
+    pub(crate) fn replace_fault(&self, fault: Option<PacketFault>) -> Option<PacketFault> {
+        let mut current = self.delayed.as_ref()?.fault.lock().unwrap_or_else(PoisonError::into_inner);
+        std::mem::replace(&mut *current, fault)
     }
 
     /// Limits what each server sends at its interface, and what it receives at its port of the bridge.
@@ -263,7 +275,7 @@ fn run_batch(program: &str, namespace: Option<&str>, commands: &str) -> Result<S
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let failed = |cause: &dyn fmt::Display| {
         CliError::new(format!("cannot set up the network namespaces: {program}: {cause}"))
-            .hint("--apart needs root and the package iproute2, and so does --round-trips")
+            .hint("--apart needs root and the package iproute2, and so do --round-trips and network faults")
     };
     let mut child = command.spawn().map_err(|error| failed(&error))?;
     if let Some(mut stdin) = child.stdin.take() {

@@ -1,4 +1,4 @@
-//! `star chaos --status`: the status reports what clients experience, and a status that does not is found.
+//! `star chaos --status`: the status reports what clients experience, and writes recover. Bugs in either are found.
 
 use serde_json::Value;
 use star_test_support::{Place, Run, star};
@@ -29,6 +29,20 @@ fn the_status_is_true_with_a_slow_server_and_with_full_memory() {
 #[test]
 fn the_status_is_true_with_full_memory() {
     assert_true_with(&["memory"]);
+}
+
+#[test]
+fn writes_recover_when_large_packets_are_dropped_in_network_namespaces() {
+    let report = run(&["size", "--seconds", "1", "--seed", "1"], None);
+    let fault = &report["faults"][0];
+    assert!(fault["target"].as_str().is_some_and(|target| target.starts_with("to follower")), "{report:#}");
+    assert!(fault["packets"].as_u64() > Some(0) && fault["due_checks"].as_u64() > Some(0), "{report:#}");
+    assert_eq!(report["had_to_recover"], true, "{report:#}");
+}
+
+#[test]
+fn writes_that_never_recover_are_found_in_network_namespaces() {
+    assert_found("late-peers-unreported", &["size-link"], "writes_not_recovered", "a write to star");
 }
 
 fn assert_true_with(names: &[&str]) {
@@ -66,4 +80,8 @@ fn a_status_that_keeps_reporting_full_stores_is_found() {
 fn the_status_mode_refuses_the_flags_of_other_modes() {
     let refused = Place::new(1).run(&["chaos", "--status", "--faults", "kill"]).expect(2);
     assert!(refused.stderr.contains("cannot be used with"), "{refused:#?}");
+    for (args, text) in [(["size", "--control", "redis"], "Redis"), (["thin,memory", "--servers", "3"], "too much")] {
+        let refused = Place::new(1).run(&[&["chaos", "--status"][..], &args[..]].concat()).expect(2);
+        assert!(refused.stderr.contains(text), "{refused:#?}");
+    }
 }

@@ -71,6 +71,7 @@ Examples:
   star chaos --servers 3 --round-trips 20,110,250   the default faults, across three distant sites
   star chaos --servers 3 --status             does `star status` report what clients experience?
   star chaos --status slow,gateway            the same, with only these faults
+  star chaos --status size,one-way,thin       do writes recover from faults of the network?
 Clients continuously write, delete, compare-and-set and read on all servers, over TCP and from shared memory.
 Meanwhile servers are killed (one, two or all at once), paused until their lease expires, disconnected and restarted,
 and the control plane is interrupted. After each fault, the run waits until every server has recovered.
@@ -79,9 +80,10 @@ With the fault `power` the journals are on a temporary file system. All servers 
 their memory and all unsynced data. Every server must then recover every object.
 Finally the run reads every key on every server, and checks the history of all clients for linearizability.
 Exit code 1: a write was lost, a read was stale, or the cluster did not recover; the history and the logs are kept.
-With --status, a client uses every star and S3 gateway, and counts the copies. Each fault takes about a minute.
+With --status, a client uses every star and S3 gateway, and counts the copies. Each fault takes one or two minutes.
 Trouble is a failed request, writes that keep waiting, or a missing copy. The exit code is 1 if the status says
-\"All is well\" after 15 s of trouble, if it reports trouble 60 s after a repair, or if a fault causes no trouble.";
+\"All is well\" after 15 s of trouble, if it reports trouble 60 s after a repair, or if a fault has no effect.
+It is also 1 if a write fails after a fault at one server has lasted 30 s, although enough other servers remain.";
 
 /// About so long a fault takes, with healing and the rest after it.
 const FAULT_TAKES: Duration = Duration::from_secs(4);
@@ -101,7 +103,8 @@ pub(super) enum ControlArg {
 #[command(after_help = EXAMPLES)]
 #[allow(clippy::struct_excessive_bools, reason = "they are flags")]
 pub(crate) struct ChaosArgs {
-    /// How long to inject faults; recovery and checking take a little longer
+    /// How long to inject faults; recovery and checking take a little longer. With --status: the least time of each fault from which
+    /// writes must recover
     #[arg(long, default_value_t = 60, value_parser = star_core::config::units::whole_seconds_in(1..=7 * 86_400))]
     seconds: u64,
     /// Stop after this many faults, however long that takes
@@ -128,11 +131,11 @@ pub(crate) struct ChaosArgs {
     /// Add an S3 gateway for each server, inject faults into the gateways too, and check the history of S3 clients
     #[arg(long, conflicts_with = "little_memory")]
     s3: bool,
-    /// Check `star status` instead of the history: inject each of these faults once, or all of them, and compare the status with what
-    /// a client sees
+    /// Check `star status` instead of the history: inject each of these faults once, and compare the status with what
+    /// a client sees. By default all but the network faults, which need root, /dev/net/tun and the package iproute2
     #[arg(
-        long, value_name = "FAULTS", value_delimiter = ',', num_args = 0..=1, default_missing_value = status::ALL_FAULTS,
-        conflicts_with_all = ["seconds", "failures", "faults", "memory_only", "little_memory", "s3", "round_trips", "busy_seconds", "history"]
+        long, value_name = "FAULTS", value_delimiter = ',', num_args = 0..=1, default_missing_value = status::DEFAULT_FAULTS,
+        conflicts_with_all = ["failures", "faults", "memory_only", "little_memory", "s3", "round_trips", "busy_seconds", "history"]
     )]
     status: Vec<status::Fault>,
     /// Round trips in milliseconds between the servers a-b, a-c, b-c, a-d and so on. The lease is twelve times the longest, unless you

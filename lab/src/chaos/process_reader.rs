@@ -92,6 +92,12 @@ impl ProcessReader {
         self.get_with(key, |clients| &clients.probes).await
     }
 
+    /// Sends a write to this process, and waits for at most [`PROBE_TIMEOUT`]. The write may fail.
+    pub(super) async fn try_set(&self, key: &str, value: &'static [u8]) {
+        let client = self.clients.borrow().probes.clone();
+        let _ = client.set(key, value).await;
+    }
+
     async fn get_with(&self, key: &str, which: impl Fn(&Clients) -> &StarClient) -> Option<Option<Object>> {
         loop {
             let client = which(&self.clients.borrow()).clone();

@@ -1,9 +1,11 @@
 //! `star chaos --round-trips`: each server at a site of its own, with the lease that the manual advises for such a network.
+//!
+//! The network faults of `--status` use the same links, without a delay.
 
 use star_cli::{args::GlobalArgs, error::CliError, settings};
 use star_core::config::Config;
 
-use super::{ChaosArgs, ControlArg, faults::Kind};
+use super::{ChaosArgs, ControlArg, faults::Kind, status::Fault};
 use crate::network::Network;
 
 /// The advised lease, in longest round trips.
@@ -19,8 +21,13 @@ pub(super) struct Sites {
 }
 
 impl Sites {
-    /// Creates the network; `None` without `--round-trips`.
+    /// Creates the network; `None` if the run needs none.
     pub(super) fn create(global: &GlobalArgs, args: &ChaosArgs) -> Result<Option<Self>, CliError> {
+        if args.status.iter().any(|fault| fault.is_network()) {
+            check_network_faults(args)?;
+            let network = Network::with_round_trips(usize::from(args.servers), &[])?;
+            return Ok(Some(Self { network, settings: Vec::new(), time_scale: 1 }));
+        }
         let Some(longest_ms) = args.round_trips.iter().max() else { return Ok(None) };
         check(args)?;
         let default_ms = Config::default().control.lease_ttl_ms;
@@ -34,6 +41,17 @@ impl Sites {
         let network = Network::with_round_trips(usize::from(args.servers), &args.round_trips)?;
         Ok(Some(Self { network, settings, time_scale: lease_ms.div_ceil(default_ms) as u32 }))
     }
+}
+
+fn check_network_faults(args: &ChaosArgs) -> Result<(), CliError> {
+    if args.control == ControlArg::Redis {
+        return Err(CliError::usage("network faults have no namespace for Redis").hint("omit --control"));
+    }
+    if args.status.contains(&Fault::Thin) && (args.status.contains(&Fault::Memory) || args.fills_journal_disks()) {
+        let text = "the fault `thin` writes too much for the small stores and disks of `memory`, `disk` and `disks`";
+        return Err(CliError::usage(text).hint("use separate runs"));
+    }
+    Ok(())
 }
 
 fn check(args: &ChaosArgs) -> Result<(), CliError> {

@@ -10,7 +10,7 @@ use std::{
     num::NonZeroU64,
     os::unix::net::UnixStream,
     sync::{
-        Arc,
+        Arc, Mutex, PoisonError,
         atomic::{AtomicI32, AtomicU64, Ordering::Relaxed},
     },
     thread::{self, JoinHandle},
@@ -25,6 +25,8 @@ use rustix::{
 };
 use star_cli::{error::CliError, output};
 use star_core::{Clock, Time};
+
+use super::PacketFault;
 
 /// `TUNSETIFF`, which creates a device.
 const CREATE_DEVICE: Opcode = 0x4004_54CA;
@@ -52,6 +54,7 @@ pub(super) struct DelayedLinks {
     /// The thread ends when this socket is closed.
     running: Option<(UnixStream, JoinHandle<()>)>,
     pub(super) meter: DelayMeter,
+    pub(super) fault: Arc<Mutex<Option<PacketFault>>>,
 }
 
 impl DelayedLinks {
@@ -59,7 +62,7 @@ impl DelayedLinks {
     pub(super) fn start(endpoints: Vec<Endpoint>) -> Result<Self, CliError> {
         Self::spawn(endpoints).map_err(|cause| {
             CliError::new(format!("cannot delay the links: {cause}"))
-                .hint("--link-delay needs root and /dev/net/tun, and so does --round-trips")
+                .hint("--link-delay needs root and /dev/net/tun, and so do --round-trips and network faults")
         })
     }
 
@@ -69,14 +72,16 @@ impl DelayedLinks {
         let (keep_running, stop) = UnixStream::pair()?;
         let meter = DelayMeter::default();
         let totals = Arc::clone(&meter.0);
+        let fault = Arc::new(Mutex::new(None));
+        let shared_fault = Arc::clone(&fault);
         let thread = thread::Builder::new().name("delayed-links".to_owned()).spawn(move || {
             totals.thread.store(rustix::thread::gettid().as_raw_pid(), Relaxed);
             request_punctual_wake_ups();
-            if let Err(error) = relay(&endpoints, &devices, &stop, &totals) {
+            if let Err(error) = relay(&endpoints, &devices, &stop, &totals, &shared_fault) {
                 output::note(format!("the delayed links have failed: {error}"));
             }
         })?;
-        Ok(Self { running: Some((keep_running, thread)), meter })
+        Ok(Self { running: Some((keep_running, thread)), meter, fault })
     }
 }
 
@@ -172,7 +177,13 @@ impl Queue {
 }
 
 /// Forwards packets until `stop` is closed or a device is removed. No write blocks, so one link cannot stall another.
-fn relay(endpoints: &[Endpoint], devices: &[File], stop: &UnixStream, totals: &Totals) -> io::Result<()> {
+fn relay(
+    endpoints: &[Endpoint],
+    devices: &[File],
+    stop: &UnixStream,
+    totals: &Totals,
+    fault: &Mutex<Option<PacketFault>>,
+) -> io::Result<()> {
     let mut events: Vec<_> = devices.iter().map(|device| PollFd::new(device, PollFlags::IN)).collect();
     events.push(PollFd::new(stop, PollFlags::IN));
     let mut queue = Queue::default();
@@ -196,9 +207,14 @@ fn relay(endpoints: &[Endpoint], devices: &[File], stop: &UnixStream, totals: &T
                 };
                 // Only the first packet was certainly sent before `poll` returned.
                 let sent = if batched == 0 { now } else { Clock.now() };
-                let ip = destination_ip(&buffer[..length]);
-                if let Some(destination) = endpoints.iter().position(|endpoint| Some(endpoint.ip) == ip) {
-                    queue.push(sent + endpoints[source].delays[destination], destination, &buffer[..length]);
+                let packet = &mut buffer[..length];
+                let ip = destination_ip(packet);
+                let Some(destination) = endpoints.iter().position(|endpoint| Some(endpoint.ip) == ip) else { continue };
+                let due = sent + endpoints[source].delays[destination];
+                let mut fault = fault.lock().unwrap_or_else(PoisonError::into_inner);
+                let arrival = fault.as_mut().map_or(Some(due), |fault| fault.apply(source, destination, packet, due));
+                if let Some(arrival) = arrival {
+                    queue.push(arrival, destination, packet);
                 }
             }
         }

@@ -1,6 +1,10 @@
 //! The independent client. It uses every star and gateway, and records its trouble beside the output of `star status --check`.
 
-use std::{cell::RefCell, rc::Rc, time::Duration};
+use std::{
+    cell::{Cell, RefCell},
+    rc::Rc,
+    time::Duration,
+};
 
 use star::{StarClient, Transport};
 use star_cli::{connection, error::CliError, status::ClusterStatus};
@@ -16,6 +20,10 @@ use crate::chaos::{process_reader::ProcessReader, s3::Http, shared::keys};
 
 /// Below 1 KiB, so that a full store cannot evict it.
 pub(super) const VALUE: &[u8] = &[b'v'; 900];
+/// Fills several packets.
+pub(super) const MEDIUM_VALUE: &[u8] = &[b'v'; 4000];
+/// Twenty of these in a second are 16 Mbit, which a thin link cannot carry.
+pub(super) const LARGE_VALUE: &[u8] = &[b'v'; 100_000];
 /// A request that takes longer has failed.
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 const WRITE_INTERVAL_MAX: Duration = Duration::from_millis(50);
@@ -27,6 +35,8 @@ const BUCKET: &str = "/probes";
 
 pub(super) struct Client {
     pub(super) observations: RefCell<Observations>,
+    /// What it writes to the stars now.
+    pub(super) value: Cell<&'static [u8]>,
     writer: StarClient,
     /// One for each process. Each process is a replica of every star.
     readers: Vec<ProcessReader>,
@@ -45,7 +55,7 @@ impl Client {
             readers.push(ProcessReader::new(&server.name, cluster, config).await?);
         }
         let keys = keys("probe", config.cluster.stars_of_new_cluster(), 1).concat();
-        let client = Self { observations: RefCell::default(), writer, readers, keys, http };
+        let client = Self { observations: RefCell::default(), value: Cell::new(VALUE), writer, readers, keys, http };
         let deadline = Clock.now() + GATEWAYS_READY_WITHIN;
         for gateway in 0..client.http.hosts.len() {
             let method = if gateway == 0 { "PUT" } else { "HEAD" };
@@ -82,6 +92,15 @@ impl Client {
         Ok(())
     }
 
+    /// Writes at each server in turn, without end. Otherwise only the leader would send large packets. A faulty server may fail these
+    /// writes, so they are not judged.
+    pub(super) async fn write_at_each_server(&self) {
+        for server in self.readers.iter().cycle() {
+            server.try_set("unjudged", MEDIUM_VALUE).await;
+            sleep(WRITE_INTERVAL_MAX).await;
+        }
+    }
+
     /// Writes to each star at least once a second. A write waits for no other, because it would then begin only when a pause ends.
     async fn use_stars(self: Rc<Self>) {
         let interval = WRITE_INTERVAL_MAX.min(Duration::from_secs(1) / self.keys.len() as u32);
@@ -96,10 +115,10 @@ impl Client {
 
     async fn write_and_count(self: Rc<Self>, star: usize, due: Time) {
         let begin = Clock.now();
-        let version = match self.writer.set(&self.keys[star], VALUE).await {
+        let version = match self.writer.set(&self.keys[star], self.value.get()).await {
             Ok(version) => version,
             Err(error) => {
-                return self.record(Symptom::FailedRequest, begin, format!("a write to star {star}: {error}"));
+                return self.record(Symptom::FailedWrite, begin, format!("a write to star {star}: {error}"));
             }
         };
         let write = Write { begin, end: Clock.now(), client_delay: begin.since(due) };
@@ -118,7 +137,8 @@ impl Client {
     /// Returns whether a server itself serves this version of the star's key, or a later one.
     async fn has_copy(self: Rc<Self>, server: usize, star: usize, version: Version) -> bool {
         let found = timeout(REQUEST_TIMEOUT, self.readers[server].get(&self.keys[star])).await;
-        matches!(found, Ok(Some(Some(object))) if object.version >= version && object.value == VALUE)
+        let Ok(Some(Some(object))) = found else { return false };
+        object.version >= version && [VALUE, MEDIUM_VALUE, LARGE_VALUE].into_iter().any(|value| object.value == value)
     }
 
     async fn use_gateway(self: Rc<Self>, gateway: usize) {

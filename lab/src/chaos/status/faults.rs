@@ -1,4 +1,4 @@
-//! The faults of `--status`. Each lasts until the status can be judged, and is then repaired.
+//! The faults of `--status`. Each lasts until the status and the writes can be judged, and is then repaired.
 
 use std::{fmt, time::Duration};
 
@@ -8,16 +8,20 @@ use serde::Serialize;
 use star::{ClientError, Condition, StarClient, Transport};
 use star_cli::{connection, error::CliError, processes::Processes};
 use star_core::Clock;
+use star_history::random::Random;
 use tokio::{task::JoinSet, time::sleep};
 
 use super::{
     Run,
-    client::{Client, VALUE},
+    client::{Client, LARGE_VALUE, MEDIUM_VALUE, VALUE},
     stopped_thread::StoppedThread,
     verdict::Symptom,
     wait_until_judged,
 };
-use crate::chaos::disk::FullDisk;
+use crate::{
+    chaos::disk::FullDisk,
+    network::{Effect, PacketFault, Paths},
+};
 
 /// A slow server is paused for this long, and then runs for `RUNNING`.
 const PAUSED: Duration = Duration::from_millis(300);
@@ -30,7 +34,7 @@ const REFILL_AFTER: Duration = Duration::from_millis(200);
 const REFILL_BATCH: usize = 16;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize)]
-#[serde(rename_all = "lowercase")]
+#[serde(rename_all = "kebab-case")]
 pub(in crate::chaos) enum Fault {
     /// Kill (-9) a server
     Kill,
@@ -46,6 +50,28 @@ pub(in crate::chaos) enum Fault {
     Disk,
     /// Fill the journal's disk of every server. Needs root
     Disks,
+    /// Network: drop the packets of over 1,400 bytes to or from a server
+    Size,
+    /// Network: drop them between the leader and one follower
+    SizeLink,
+    /// Network: drop all packets to or from a server
+    OneWay,
+    /// Network: limit a server to 10 Mbit/s
+    Thin,
+    /// Network: delay each packet of a server by a random time of up to 100 ms
+    Reorder,
+    /// Network: turn one in 20 packets of a server into a TCP reset
+    Reset,
+}
+
+/// What a fault hits.
+pub(super) struct Target {
+    /// The index of a server, or of its gateway.
+    pub(super) server: usize,
+    pub(super) paths: Paths,
+    /// For the random choices among packets.
+    seed: u64,
+    pub(super) text: String,
 }
 
 impl Fault {
@@ -53,13 +79,13 @@ impl Fault {
         matches!(self, Self::Disk | Self::Disks)
     }
 
-    /// Names what the fault hits, if `victim` is the index of the server `name`.
-    pub(super) fn target(self, victim: usize, name: &str) -> String {
-        match self {
-            Self::Kill | Self::Slow | Self::Hang | Self::Disk => format!("server {name}"),
-            Self::Gateway => format!("gateway {victim}"),
-            Self::Memory | Self::Disks => "all servers".to_owned(),
-        }
+    pub(in crate::chaos) fn is_network(self) -> bool {
+        matches!(self, Self::Size | Self::SizeLink | Self::OneWay | Self::Thin | Self::Reorder | Self::Reset)
+    }
+
+    /// Returns whether writes must continue without the faulty server, if enough others remain.
+    pub(super) fn needs_failover(self) -> bool {
+        self.is_network() || matches!(self, Self::Kill | Self::Slow | Self::Hang)
     }
 }
 
@@ -70,9 +96,36 @@ impl fmt::Display for Fault {
 }
 
 impl Run<'_> {
+    /// Draws the leader half of the time, and otherwise a follower.
+    pub(super) async fn draw_target(&self, fault: Fault, random: &mut Random) -> Target {
+        let leader = self.cluster.leads_most().await.unwrap_or_default();
+        let servers = &self.cluster.servers;
+        let follower = (leader + 1 + random.below(servers.len() as u64 - 1) as usize) % servers.len();
+        let server = *random.pick(&[leader, follower]);
+        let paths = match fault {
+            Fault::Size | Fault::OneWay => *random.pick(&[Paths::To(server), Paths::From(server)]),
+            Fault::SizeLink => Paths::Between(leader, follower),
+            _ => Paths::ToAndFrom(server),
+        };
+        let name = |index: usize| {
+            let role = if index == leader { "leader" } else { "follower" };
+            format!("{role} {}", servers[index].name)
+        };
+        let text = match (fault, paths) {
+            (Fault::Gateway, _) => format!("gateway {server}"),
+            (Fault::Memory | Fault::Disks, _) => "all servers".to_owned(),
+            (_, Paths::To(_)) => format!("to {}", name(server)),
+            (_, Paths::From(_)) => format!("from {}", name(server)),
+            (_, Paths::ToAndFrom(_)) => name(server),
+            (_, Paths::Between(one, other)) => format!("between {} and {}", name(one), name(other)),
+        };
+        Target { server, paths, seed: random.next_u64(), text }
+    }
+
     /// Injects a fault, and returns when it is repaired.
-    pub(super) async fn inject(&mut self, fault: Fault, victim: usize) -> Result<(), CliError> {
-        let judged = wait_until_judged(&self.client);
+    pub(super) async fn inject(&mut self, fault: Fault, target: &Target) -> Result<(), CliError> {
+        let victim = target.server;
+        let judged = wait_until_judged(&self.client, self.fault_min);
         let processes = &mut self.cluster.processes;
         match fault {
             Fault::Kill => {
@@ -117,7 +170,26 @@ impl Run<'_> {
                 judged.await;
                 disks.into_iter().try_for_each(FullDisk::make_room)
             }
+            Fault::Size | Fault::SizeLink => self.inject_into_network(Effect::DropLarge, target).await,
+            Fault::OneWay => self.inject_into_network(Effect::DropAll, target).await,
+            Fault::Thin => self.inject_into_network(Effect::LimitRate, target).await,
+            Fault::Reorder => self.inject_into_network(Effect::Reorder, target).await,
+            Fault::Reset => self.inject_into_network(Effect::Reset, target).await,
         }
+    }
+
+    async fn inject_into_network(&self, effect: Effect, target: &Target) -> Result<(), CliError> {
+        let sites = self.cluster.sites.as_ref();
+        let network = &sites.ok_or_else(|| CliError::new("the run has no network namespaces"))?.network;
+        self.client.value.set(if effect == Effect::LimitRate { LARGE_VALUE } else { MEDIUM_VALUE });
+        network.replace_fault(Some(PacketFault::new(effect, target.paths, target.seed)));
+        tokio::select! {
+            () = wait_until_judged(&self.client, self.fault_min) => {}
+            () = self.client.write_at_each_server() => {}
+        }
+        self.episode().packets = Some(network.replace_fault(None).map_or(0, |fault| fault.hits));
+        self.client.value.set(VALUE);
+        Ok(())
     }
 }
 

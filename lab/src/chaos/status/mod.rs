@@ -6,7 +6,7 @@ mod report;
 mod stopped_thread;
 mod verdict;
 
-use std::{rc::Rc, time::Duration};
+use std::{cell::RefMut, rc::Rc, time::Duration};
 
 use star_cli::{error::CliError, output};
 use star_core::{Clock, config::Config};
@@ -14,17 +14,15 @@ use star_history::random::Random;
 
 use self::{
     client::Client,
+    faults::Target,
     verdict::{Episode, RECOVER_WITHIN, REPORT_WITHIN},
 };
 pub(super) use self::{faults::Fault, report::StatusReport};
 use super::{ChaosArgs, cluster::Cluster, s3::Gateways};
+use crate::network::Paths;
 
-pub(super) const ALL_FAULTS: &str = "kill,slow,hang,gateway,memory,disk,disks";
+pub(super) const DEFAULT_FAULTS: &str = "kill,slow,hang,gateway,memory,disk,disks";
 
-/// A fault ends when this many statuses were taken that had to report its trouble.
-const DUE_CHECKS: usize = 5;
-/// A fault ends after this time, even if it has caused no lasting trouble.
-const FAULT_MAX: Duration = Duration::from_secs(90);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The cluster of a run, with its gateways and its client.
@@ -33,6 +31,8 @@ struct Run<'a> {
     config: &'a Config,
     gateways: Gateways,
     client: Rc<Client>,
+    /// The least time of a fault from which writes must recover.
+    fault_min: Duration,
 }
 
 /// Injects each fault once, in random order. The first finding ends the run.
@@ -46,7 +46,7 @@ pub(super) async fn run(
     let gateways = Gateways::start(&cluster.processes, client::REQUEST_TIMEOUT)?;
     let client = Rc::new(Client::connect(&status, config, gateways.http.clone()).await?);
     let _tasks = client.start(cluster.processes.command(&["status", "--check"])?);
-    let mut run = Run { cluster, config, gateways, client };
+    let mut run = Run { cluster, config, gateways, client, fault_min: Duration::from_secs(args.seconds) };
     let error = run.inject_all(args.status.clone(), Random::new(seed)).await.err();
     let observations = run.client.observations.borrow();
     Ok(StatusReport::new(args, seed, &observations, error, run.cluster.processes.log_directory()))
@@ -54,20 +54,47 @@ pub(super) async fn run(
 
 impl Run<'_> {
     async fn inject_all(&mut self, mut faults: Vec<Fault>, mut random: Random) -> Result<(), CliError> {
+        // The other servers must be a majority, and hold the minimum of copies.
+        let can_spare_one = self.cluster.servers.len() > usize::from(self.config.replication.min_copies).max(2);
         self.wait_until_calm().await?;
         while !faults.is_empty() && self.client.verdict().findings.is_empty() {
             let fault = faults.swap_remove(random.below(faults.len() as u64) as usize);
-            let victim = random.below(self.cluster.servers.len() as u64) as usize;
-            let target = fault.target(victim, &self.cluster.servers[victim].name);
+            let target = self.draw_target(fault, &mut random).await;
             if output::stderr_is_terminal() {
-                output::note(format!("{fault} ({target}); {} more after it", faults.len()));
+                output::note(format!("{fault} ({}); {} more after it", target.text, faults.len()));
             }
-            let episode = Episode { fault, target, begin: Clock.now(), repaired: None };
-            self.client.observations.borrow_mut().episodes.push(episode);
-            self.inject(fault, victim).await?;
-            if let Some(episode) = self.client.observations.borrow_mut().episodes.last_mut() {
-                episode.repaired = Some(Clock.now());
+            self.client.observations.borrow_mut().episodes.push(Episode {
+                fault,
+                target: target.text.clone(),
+                must_recover: can_spare_one && fault.needs_failover(),
+                packets: None,
+                begin: Clock.now(),
+                repaired: None,
+                end: None,
+            });
+            self.inject(fault, &target).await?;
+            self.episode().repaired = Some(Clock.now());
+            self.wait_until_calm().await?;
+            if fault.is_network() && !faults.is_empty() && self.client.verdict().findings.is_empty() {
+                self.episode().end = Some(Clock.now());
+                self.restart(&target).await?;
             }
+        }
+        Ok(())
+    }
+
+    /// Returns the episode of the latest fault.
+    fn episode(&self) -> RefMut<'_, Episode> {
+        RefMut::map(self.client.observations.borrow_mut(), |seen| seen.episodes.last_mut().expect("a fault has begun"))
+    }
+
+    /// Restarts the servers that a fault has hit, so that their peers forget their demotions. Each further one would last twice as long.
+    async fn restart(&mut self, target: &Target) -> Result<(), CliError> {
+        let servers =
+            if let Paths::Between(one, other) = target.paths { vec![one, other] } else { vec![target.server] };
+        for server in servers {
+            self.cluster.processes.kill(server);
+            self.cluster.processes.start_again(server)?;
             self.wait_until_calm().await?;
         }
         Ok(())
@@ -98,14 +125,9 @@ impl Run<'_> {
     }
 }
 
-/// Waits until the current fault has lasted long enough to judge the status.
-async fn wait_until_judged(client: &Client) {
-    let deadline = Clock.now() + FAULT_MAX;
-    let is_judged = || {
-        let verdict = client.verdict();
-        !verdict.findings.is_empty() || verdict.faults.last().is_some_and(|fault| fault.due_checks >= DUE_CHECKS)
-    };
-    while !is_judged() && Clock.now() < deadline {
+async fn wait_until_judged(client: &Client, fault_min: Duration) {
+    let is_judged = || client.observations.borrow().is_judged(fault_min, Clock.now());
+    while !is_judged() {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

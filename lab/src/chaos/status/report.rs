@@ -13,7 +13,7 @@ use star_cli::{
 };
 
 use super::verdict::{
-    FaultResult, Finding, FindingKind, Observations, RECOVER_WITHIN, REPORT_WITHIN, Symptom, Verdict,
+    FAILOVER_WITHIN, FaultResult, Finding, FindingKind, Observations, RECOVER_WITHIN, REPORT_WITHIN, Symptom, Verdict,
 };
 use crate::chaos::{ChaosArgs, ControlArg, report::Report};
 
@@ -31,6 +31,8 @@ pub(in crate::chaos) struct StatusReport {
     acknowledged: usize,
     /// The upper quartile of their latencies before the first fault.
     healthy_write_us: u64,
+    /// Whether writes had to recover during some fault.
+    had_to_recover: bool,
     faults: Vec<FaultResult>,
     findings: Vec<Finding>,
     logs: Option<PathBuf>,
@@ -56,6 +58,7 @@ impl StatusReport {
             checks: observed.checks.len(),
             acknowledged: observed.writes.len(),
             healthy_write_us: observed.healthy_latency().as_micros() as u64,
+            had_to_recover: observed.episodes.iter().any(|episode| episode.must_recover),
             faults,
             findings,
             logs: (!passed).then(|| logs.to_owned()),
@@ -63,11 +66,20 @@ impl StatusReport {
     }
 
     fn table(&self) -> comfy_table::Table {
-        let mut table =
-            output::table(&["fault", "at", "the client saw", "reported after", "well after repair"], &[3, 4]);
+        let titles = [
+            "fault",
+            "at",
+            "the client saw",
+            "packets hit",
+            "writes failed for",
+            "reported after",
+            "well after repair",
+        ];
+        let mut table = output::table(&titles, &[3, 4, 5, 6]);
         let seconds =
             |ms: Option<u64>| ms.map_or_else(|| "-".to_owned(), |ms| output::seconds(Duration::from_millis(ms)));
         let label = |symptom: &Symptom| match symptom {
+            Symptom::FailedWrite => "failed writes",
             Symptom::FailedRequest => "failed requests",
             Symptom::SlowWrites => "slow writes",
             Symptom::MissingCopy => "missing copies",
@@ -77,6 +89,8 @@ impl StatusReport {
                 one.fault.to_string(),
                 one.target.clone(),
                 one.symptoms.keys().map(label).collect::<Vec<_>>().join(", "),
+                one.packets.map_or_else(|| "-".to_owned(), output::count),
+                seconds(one.writes_failed_for_ms),
                 seconds(one.reported_after_ms),
                 seconds(one.well_after_ms),
             ]);
@@ -106,6 +120,10 @@ impl Report for StatusReport {
                 REPORT_WITHIN.as_secs(),
                 RECOVER_WITHIN.as_secs()
             ))?;
+            if self.had_to_recover {
+                let seconds = FAILOVER_WITHIN.as_secs();
+                output::line(format!("{GOOD}✓{GOOD:#} writes recovered within {seconds} s wherever they had to"))?;
+            }
         }
         self.findings.iter().try_for_each(|finding| output::line(format!("{BAD}✗{BAD:#} {}", finding.text)))?;
         self.logs.iter().try_for_each(|path| output::line(format!("logs: {}", path.display())))

@@ -1,4 +1,4 @@
-//! Decides from a run's observations whether the status was true. It reads no clock.
+//! Decides from a run's observations whether the status was true, and whether writes recovered. It reads no clock.
 
 #[cfg(test)]
 mod tests;
@@ -14,6 +14,12 @@ use super::Fault;
 pub(super) const REPORT_WITHIN: Duration = Duration::from_secs(15);
 /// The status must report no trouble this long after a repair.
 pub(super) const RECOVER_WITHIN: Duration = Duration::from_secs(60);
+/// No write may fail that begins this long after a fault from which writes must recover.
+pub(super) const FAILOVER_WITHIN: Duration = Duration::from_secs(30);
+/// The status is judged when this many checks had to report a fault's trouble.
+const DUE_CHECKS: usize = 5;
+/// It is judged after this time, even if the fault has caused no lasting trouble.
+const JUDGED_AFTER: Duration = Duration::from_secs(90);
 /// Trouble lasts while the client sees it again within this time. Longer than a request's timeout.
 const GAP_MAX: Duration = Duration::from_secs(3);
 /// The time without trouble before each fault. Longer than `GAP_MAX`, so that no fault inherits trouble from another.
@@ -49,6 +55,9 @@ pub(super) struct Write {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Symptom {
+    /// Of the client's regular writes to the stars.
+    FailedWrite,
+    /// Any other request.
     FailedRequest,
     SlowWrites,
     MissingCopy,
@@ -78,8 +87,14 @@ pub(super) struct Check {
 pub(super) struct Episode {
     pub(super) fault: Fault,
     pub(super) target: String,
+    /// Whether writes must recover while the fault lasts.
+    pub(super) must_recover: bool,
+    /// How many packets a network fault has hit, once it is repaired.
+    pub(super) packets: Option<u64>,
     pub(super) begin: Time,
     pub(super) repaired: Option<Time>,
+    /// When the run began to restart servers for the next fault.
+    pub(super) end: Option<Time>,
 }
 
 #[derive(Debug)]
@@ -100,7 +115,8 @@ pub(super) struct Finding {
 pub(super) enum FindingKind {
     MissedTrouble,
     NotWellAfterRepair,
-    /// A fault caused no trouble that the status had to report.
+    WritesNotRecovered,
+    /// A network fault hit no packet, or another fault caused no trouble that the status had to report.
     ProvedNothing,
     /// The run could not continue.
     Error,
@@ -110,6 +126,10 @@ pub(super) enum FindingKind {
 pub(super) struct FaultResult {
     pub(super) fault: Fault,
     pub(super) target: String,
+    /// How many packets a network fault dropped, delayed or changed.
+    pub(super) packets: Option<u64>,
+    /// From the fault's beginning until the last write failed, before the repair.
+    pub(super) writes_failed_for_ms: Option<u64>,
     /// How often the client saw each symptom, until the next fault.
     pub(super) symptoms: BTreeMap<Symptom, u64>,
     /// The checks during the fault that had to report trouble.
@@ -155,6 +175,19 @@ impl Observations {
             self.checks.iter().rev().enumerate().take_while(|(age, check)| *age == 0 || is_recent(check.end));
         let alarm = checks.find(|(_, check)| check.claims_trouble()).map(|(_, check)| check.describe());
         alarm.or_else(|| self.all_troubles().pop().filter(|last| is_recent(last.end)).map(|last| last.text))
+    }
+
+    /// Returns whether the current fault may be repaired. One from which writes must recover lasts at least `fault_min`.
+    pub(super) fn is_judged(&self, fault_min: Duration, now: Time) -> bool {
+        let verdict = Verdict::of(self);
+        let Some((episode, result)) = self.episodes.last().zip(verdict.faults.last()) else { return true };
+        let lasted = now.since(episode.begin);
+        let mut recent = self.all_troubles();
+        recent.retain(|trouble| now.since(trouble.end) < CALM_FOR);
+        let is_absorbed = episode.fault.is_network() && lasted > FAILOVER_WITHIN && recent.is_empty();
+        let is_status_judged = result.due_checks >= DUE_CHECKS || is_absorbed || lasted > JUDGED_AFTER;
+        let have_recovered = lasted >= fault_min && recent.iter().all(|one| one.symptom != Symptom::FailedWrite);
+        !verdict.findings.is_empty() || (is_status_judged && (have_recovered || !episode.must_recover))
     }
 
     /// Returns the upper quartile of the writes' latencies before the first fault.
@@ -230,14 +263,28 @@ impl Verdict {
 
         for (index, episode) in seen.episodes.iter().enumerate() {
             let fault = episode.fault;
-            let end = seen.episodes.get(index + 1).map_or(Time(u64::MAX), |next| next.begin);
+            let next_begin = seen.episodes.get(index + 1).map_or(Time(u64::MAX), |next| next.begin);
+            let end = episode.end.unwrap_or(next_begin);
             let repaired = episode.repaired.unwrap_or(end);
             let checks = |from: Time, to: Time| seen.checks.iter().filter(move |one| from <= one.begin && one.end < to);
             let due: Vec<&Check> = checks(episode.begin, repaired).filter(|check| due_since(check).is_some()).collect();
-            if episode.repaired.is_some() && due.is_empty() {
-                let seconds = REPORT_WITHIN.as_secs();
+            let mut failed_writes = troubles
+                .iter()
+                .filter(|one| one.symptom == Symptom::FailedWrite && (episode.begin..repaired).contains(&one.end));
+            let too_late = failed_writes.clone().find(|one| one.begin >= episode.begin + FAILOVER_WITHIN);
+            if let Some(write) = too_late.filter(|_| episode.must_recover) {
+                let seconds = write.begin.since(episode.begin).as_secs();
                 let text =
-                    format!("the fault `{fault}` proved nothing: the client saw no trouble that lasted {seconds} s");
+                    format!("writes fail {seconds} s after `{fault}` ({}) began: {}", episode.target, write.text);
+                verdict.findings.push(Finding { kind: FindingKind::WritesNotRecovered, text });
+            }
+            // Star or TCP may absorb a network fault.
+            if episode.repaired.is_some() && episode.packets.map_or(due.is_empty(), |packets| packets == 0) {
+                let why = match episode.packets {
+                    Some(_) => "it hit no packet".to_owned(),
+                    None => format!("the client saw no trouble that lasted {} s", REPORT_WITHIN.as_secs()),
+                };
+                let text = format!("the fault `{fault}` proved nothing: {why}");
                 verdict.findings.push(Finding { kind: FindingKind::ProvedNothing, text });
             }
             if let Some(check) = checks(repaired + RECOVER_WITHIN, end).find(|check| check.claims_trouble()) {
@@ -259,6 +306,10 @@ impl Verdict {
             verdict.faults.push(FaultResult {
                 fault,
                 target: episode.target.clone(),
+                packets: episode.packets,
+                writes_failed_for_ms: failed_writes
+                    .next_back()
+                    .map(|last| last.end.since(episode.begin).as_millis() as u64),
                 symptoms,
                 due_checks: due.len(),
                 status: due.last().map(|check| check.first_line.clone()),

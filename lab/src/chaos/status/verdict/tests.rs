@@ -1,7 +1,7 @@
 use std::ops::Range;
 
 use super::{
-    FindingKind::{MissedTrouble, NotWellAfterRepair, ProvedNothing},
+    FindingKind::{MissedTrouble, NotWellAfterRepair, ProvedNothing, WritesNotRecovered},
     *,
 };
 
@@ -19,8 +19,11 @@ fn run(reported: Range<u64>) -> Observations {
     let episode = Episode {
         fault: Fault::Kill,
         target: "server b".to_owned(),
+        must_recover: true,
+        packets: None,
         begin: at_ms(10_000),
         repaired: Some(at_ms(40_000)),
+        end: None,
     };
     Observations { checks: (0..120).map(check).collect(), episodes: vec![episode], ..Observations::default() }
 }
@@ -33,6 +36,13 @@ fn failing(mut seen: Observations, seconds: impl Iterator<Item = u64>, takes_ms:
         end: at_ms(second * 1000 + takes_ms),
         text: "a write to star 0: NO_SPACE".to_owned(),
     }));
+    seen
+}
+
+/// Adds a write in each of these seconds, which fails after two.
+fn failing_writes(mut seen: Observations, seconds: impl Iterator<Item = u64>) -> Observations {
+    let failed = failing(Observations::default(), seconds, 2000).troubles;
+    seen.troubles.extend(failed.into_iter().map(|trouble| Trouble { symptom: Symptom::FailedWrite, ..trouble }));
     seen
 }
 
@@ -69,6 +79,9 @@ fn trouble_must_not_be_reported_a_minute_after_the_repair() {
     let next = Episode { begin: at_ms(90_000), repaired: None, ..seen.episodes[0].clone() };
     seen.episodes.push(next);
     assert_eq!(kinds(&seen), [], "the report is about the next fault");
+    seen.episodes.pop();
+    seen.episodes[0].end = Some(at_ms(90_000));
+    assert_eq!(kinds(&seen), [], "the report is about a restart");
 }
 
 #[test]
@@ -88,6 +101,55 @@ fn a_fault_without_lasting_trouble_proves_nothing() {
     assert_eq!(kinds(&run(10..40)), [ProvedNothing]);
     assert_eq!(kinds(&failing(run(0..0), 10..20, 0)), [ProvedNothing]);
     assert_eq!(kinds(&failing(run(0..0), (10..40).step_by(4), 0)), [ProvedNothing], "the trouble has gaps");
+}
+
+#[test]
+fn a_network_fault_may_be_absorbed_but_must_hit_packets() {
+    let kinds_with = |mut seen: Observations, packets: u64| {
+        seen.episodes[0].packets = Some(packets);
+        kinds(&seen)
+    };
+    assert_eq!(kinds_with(run(0..0), 1), []);
+    assert_eq!(kinds_with(run(0..0), 0), [ProvedNothing]);
+    assert_eq!(kinds_with(failing(run(0..0), 10..40, 0), 1), [MissedTrouble]);
+}
+
+#[test]
+fn writes_must_recover_within_half_a_minute_and_keep_succeeding() {
+    let long_fault = |must_recover: bool| {
+        let mut seen = failing(run(10..75), 10..70, 0);
+        seen.episodes[0].repaired = Some(at_ms(70_000));
+        seen.episodes[0].must_recover = must_recover;
+        seen
+    };
+    let verdict = Verdict::of(&failing_writes(long_fault(true), 10..40));
+    assert!(verdict.findings.is_empty(), "{verdict:?}");
+    assert_eq!(verdict.faults[0].writes_failed_for_ms, Some(31_000));
+    assert_eq!(kinds(&failing_writes(long_fault(true), 10..41)), [WritesNotRecovered]);
+    assert_eq!(kinds(&failing_writes(long_fault(true), (10..20).chain([60]))), [WritesNotRecovered], "a relapse");
+    assert_eq!(kinds(&failing_writes(long_fault(true), 69..71)), [], "the fault has ended");
+    assert_eq!(kinds(&failing_writes(long_fault(false), 10..70)), [], "too few servers remain");
+}
+
+#[test]
+fn a_fault_lasts_until_the_status_and_the_writes_are_judged() {
+    let repaired_at = |fault: Fault, trouble_until: u64, writes_fail_until: u64, fault_min: u64| {
+        (10..120).find(|second: &u64| {
+            let now = at_ms(*second * 1000);
+            let mut seen = failing_writes(failing(run(10..120), 10..trouble_until, 0), 10..writes_fail_until);
+            seen.episodes[0].fault = fault;
+            seen.episodes[0].repaired = None;
+            seen.checks.retain(|check| check.end <= now);
+            seen.troubles.retain(|trouble| trouble.end <= now);
+            seen.is_judged(Duration::from_secs(fault_min), now)
+        })
+    };
+    assert_eq!(repaired_at(Fault::Size, 120, 0, 1), Some(30), "five checks were due");
+    assert_eq!(repaired_at(Fault::Size, 120, 0, 60), Some(70));
+    assert_eq!(repaired_at(Fault::Size, 120, 30, 1), Some(36), "writes have been well for 5 s");
+    assert_eq!(repaired_at(Fault::Size, 120, 120, 60), Some(42), "a finding");
+    assert_eq!(repaired_at(Fault::Reset, 0, 0, 1), Some(41), "it is absorbed");
+    assert_eq!(repaired_at(Fault::Kill, 0, 0, 1), Some(101));
 }
 
 #[test]
