@@ -53,7 +53,7 @@ under_ptrace|ptrace, which strace tries|strace -o /dev/null true
 when_power_fails|root with loop devices|unshare --mount true && losetup --find && command -v mkfs.ext4
 on_a_small_disk|user namespaces|unshare --map-root-user --mount true
 in_a_network_namespace|user namespaces with iproute2|unshare --map-root-user --mount --net ip link set lo up
-in_network_namespaces|root with iproute2|[ "$(id -u)" = 0 ] && unshare --net tc qdisc add dev lo root tbf rate 1gbit burst 1m limit 1m
+in_network_namespaces|root with iproute2|[ "$(id -u)" = 0 ] && unshare --net tc qdisc add dev lo root tbf rate 1gbit burst 1m limit 1m && unshare --net ip tuntap add dev tun0 mode tun
 in_a_time_namespace|time namespaces|unshare --time --boottime 100 --fork true
 as_another_user|root|[ "$(id -u)" = 0 ] && setpriv --reuid 1001 --regid 1001 --clear-groups true
 under_io_uring|io_uring|python3 -c 'import ctypes as c; exit(c.CDLL(None).syscall(425, 1, c.create_string_buffer(120)) < 0)'

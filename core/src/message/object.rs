@@ -145,7 +145,7 @@ pub enum ObjectRequest {
     },
     /// Asks for the cluster's time.
     Time,
-    /// Commits a write of some kilobytes that changes nothing. The response is `Conflict`, or `Done` if the server has just made many.
+    /// Commits a write of some kilobytes that changes nothing. The response is `Conflict`, or `Done` if the server has skipped it.
     TestWrite {
         /// A shard that the server serves.
         star: StarId,

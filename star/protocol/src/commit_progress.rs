@@ -8,6 +8,7 @@ mod tests;
 use std::{collections::BTreeMap, time::Duration};
 
 use star_core::{
+    ClusterState,
     ids::{Seq, ServerId},
     time::Time,
     view::Symptom,
@@ -108,6 +109,12 @@ impl CommitProgress {
     /// Returns the servers that writes have persistently waited for.
     pub(crate) fn reports(&self) -> impl Iterator<Item = (ServerId, Symptom)> {
         self.laggards.iter().filter_map(|(id, laggard)| Some((*id, laggard.reported?)))
+    }
+
+    /// Forgets the delays of the servers that have restarted between two states of the cluster.
+    pub(crate) fn forget_restarted(&mut self, before: Option<&ClusterState>, after: &ClusterState) {
+        let incarnation = |state: &ClusterState, id| state.server(id).map(|server| server.incarnation);
+        self.laggards.retain(|id, _| before.is_some_and(|before| incarnation(before, *id) == incarnation(after, *id)));
     }
 
     pub(crate) fn on_tick(

@@ -43,6 +43,8 @@ const PROBE_NEW_PEERS: Duration = Duration::from_secs(1);
 const REGULAR_TICKS: Duration = Duration::from_millis(400);
 /// A peer that has not replied for this long is late, although no reply shows it.
 const SILENT_AFTER: Duration = Duration::from_secs(1);
+/// No queue explains a longer silence.
+const QUEUE_MAX: Duration = Duration::from_secs(3);
 /// One probe in so many, and its reply, have a payload. That finds a path that drops large packets.
 const PAYLOAD_EVERY: u64 = 8;
 const PAYLOAD_BYTES: usize = 4 << 10;
@@ -230,7 +232,7 @@ impl Probes {
             let silence = peer.unanswered_since.map_or(Duration::ZERO, |since| now.since(since));
             if silence > SILENT_AFTER {
                 self.delayed_until = now + PROBE_AFTER_DELAY;
-                let is_behind_values = self.is_behind_values(now, *id, progress);
+                let is_behind_values = silence < QUEUE_MAX && self.is_behind_values(now, *id, progress);
                 let sample = Sample { round_trip: silence, is_behind_values, is_unanswered: true, ..Sample::default() };
                 self.delays.record(*id, peer.incarnation, sample);
             }

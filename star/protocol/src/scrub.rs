@@ -36,7 +36,10 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// The time after which a request, or the order to copy again, is repeated.
 const RETRY_AFTER: Duration = Duration::from_secs(2);
 /// A part ends with this much of values. Those in memory are hashed on the server's thread.
-const PART_VALUE_BYTES: usize = 8 << 20;
+const PART_VALUE_BYTES: usize = 32 << 20;
+/// It also ends with this much of what a key index stores: trailers, and small values. One read of the index covers twice as much.
+const PART_RECORD_BYTES: usize = 2 << 20;
+const SMALL_VALUE_BYTES: usize = 4 << 10;
 /// A server's first pass, and one after a difference, come after this fraction of the period.
 const EARLY_DIVISOR: u32 = 24;
 /// The most differing keys that are named.
@@ -213,6 +216,8 @@ impl Scrub {
         if !view.is_leader() || view.peers().is_empty() {
             self.is_requested = false;
             self.last = None;
+            // Another leader's findings end with its leadership.
+            self.due_at = Some(due_at.min(cx.now + cx.config.scrub_period / EARLY_DIVISOR));
             return;
         }
         let difference = self.last.as_ref().map(|(findings, _)| findings).filter(|last| last.differences > 0);
@@ -268,13 +273,18 @@ impl Scrub {
             Availability::Pending => return self.waiting = Some((epoch, after)),
             Availability::Damaged => return,
         }
-        let (mut objects, mut has_more, mut key_bytes, mut hashed_bytes) = (Vec::new(), false, 0, 0);
+        let (mut objects, mut has_more) = (Vec::new(), false);
+        let (mut key_bytes, mut record_bytes, mut hashed_bytes) = (0, 0, 0);
         cx.store.list(view.star, "", start, &mut |key| {
-            has_more =
-                objects.len() >= entries || key_bytes >= cx.config.part_bytes || hashed_bytes >= PART_VALUE_BYTES;
+            has_more = objects.len() >= entries
+                || key_bytes >= cx.config.part_bytes
+                || record_bytes >= PART_RECORD_BYTES
+                || hashed_bytes >= PART_VALUE_BYTES;
             let key = Key::new(key);
             if !has_more && let Some(Summary { version, value_bytes, digest }) = cx.store.summary(&key) {
+                let trailer = cx.store.header_of(&key).and_then(|header| header.trailer);
                 key_bytes += key.len();
+                record_bytes += value_bytes.min(SMALL_VALUE_BYTES) + trailer.map_or(0, |it| it.as_bytes().len());
                 hashed_bytes += value_bytes;
                 objects.push((key, (version, digest)));
             }

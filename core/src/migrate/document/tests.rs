@@ -13,7 +13,7 @@ const EVERY_FIELD: &str = r#"{
     "format": 4, "cluster": "c-9", "key_index_by_default": true, "min_copies": 2,
     "servers": [{
         "id": 0, "name": "a.1", "addr": "host:7000", "incarnation": 9, "pid": 1, "store": "/dev/shm/a", "journals": true,
-        "machine": "a", "standing": "draining", "unreachable": [1], "slow_peers": [2], "flapping_peers": [3],
+        "machine": "a", "standing": "draining", "unreachable": [1], "slow_peers": [2], "overdue_peers": [2], "flapping_peers": [3],
         "forbids_demotions": true, "disk_trouble": true, "has_damage": true, "is_barred": true, "demoted": true, "witness": true,
         "claims": [{"s": 0, "l": 8, "f": 1, "e": 2, "b": 3, "r": 5, "c": 4, "w": true}],
         "spent": [{"s": 0, "l": 7, "f": 1, "e": 2, "b": 3, "r": 5, "c": 4, "w": true}],

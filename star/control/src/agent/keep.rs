@@ -3,6 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
+    time::Duration,
 };
 
 use star_core::{
@@ -15,11 +16,13 @@ use crate::{
     document::CLUSTER_KEY,
     lease::{LeaseConfig, LeaseDue, LeaseReply, LeaseRequest, LeaseRequests, LeaseState},
     plane::{Lease, PlaneError, Revision},
-    view::ClusterState,
+    view::{ClusterState, View},
 };
 
 /// How many leases long a server may take to give way that is asked to, before its lease is let go instead.
 const GIVE_WAY_LEASES: u32 = 10;
+/// A demoted server has this long, or two leases, to be out of its views. Its fault may also block its writes to the control plane.
+const DEMOTED_LEAVES_WITHIN: Duration = Duration::from_secs(3);
 
 /// How far the agent is with its server's lease.
 #[derive(Debug)]
@@ -172,10 +175,13 @@ impl Reluctance {
         me: ServerId,
         ready: &[(StarId, Epoch)],
     ) -> bool {
-        let asks = |view: &&crate::view::View| view.leaving.contains(&me) && !ready.contains(&(view.star, view.epoch));
+        let is_demoted = state.is_demoted(me);
+        let asks =
+            |view: &&View| view.leaving.contains(&me) && (is_demoted || !ready.contains(&(view.star, view.epoch)));
         let asked = state.stars.iter().filter(asks).map(|view| view.star);
         self.asked = asked.map(|star| (star, self.asked.get(&star).copied().unwrap_or(now))).collect();
-        self.asked.values().any(|since| now.since(*since) >= lease.ttl * GIVE_WAY_LEASES)
+        let limit = if is_demoted { DEMOTED_LEAVES_WITHIN.max(2 * lease.ttl) } else { lease.ttl * GIVE_WAY_LEASES };
+        self.asked.values().any(|since| now.since(*since) >= limit)
     }
 }
 
@@ -207,6 +213,9 @@ mod tests {
         assert!(overdue(at(110), &state, &[]), "another epoch is no new beginning");
         assert!(!overdue(at(110), &state, &[(StarId(1), Epoch(5))]), "it has given way");
         assert!(!overdue(at(111), &state, &[]));
+        state.servers[1].set_demoted(true);
+        assert!(!overdue(at(115), &state, &[(StarId(1), Epoch(5))]));
+        assert!(overdue(at(116), &state, &[(StarId(1), Epoch(5))]), "it has given way, but cannot write that");
         state.stars[1].leaving.clear();
         assert!(!overdue(at(200), &state, &[]));
     }

@@ -10,6 +10,7 @@ use std::{
 
 use star_core::{
     ids::{Incarnation, ServerId},
+    planted::is_planted,
     time::Time,
     view::{Impairment, Symptom},
 };
@@ -157,7 +158,8 @@ impl PeerReports {
             let flaps = peer.is_flapping(now) && self.bug != Some(DemotionBug::FlappingIgnored);
             // A lost lease or a broken link has a remedy of its own.
             let counts = alive.contains(&server.id) && state.reach(me, server.id);
-            let slow = self.slow.iter().filter(|_| counts && self.bug != Some(DemotionBug::SlowPeerIgnored));
+            let is_ignored = self.bug == Some(DemotionBug::SlowPeerIgnored) || is_planted("late-peers-unreported");
+            let slow = self.slow.iter().filter(|_| counts && !is_ignored);
             let measured = slow.filter(|(id, _)| *id == server.id).map(|(_, symptom)| *symptom);
             let symptom = measured.chain(flaps.then_some(Symptom::Flapping)).max();
             let before = peer.reported;

@@ -9,8 +9,11 @@
 //!   counts longer; so it is a renewal. Whichever of the two came to the plane first, it held the lease all along from that
 //!   moment on, and the views are read by a read that began after an answer to one of them.
 //! * What was asked under a lease that has lapsed or was lost is forgotten, but for acquisitions.
+//!
+//! A server whose lease has not counted for long first reads the views, and only then asks for it again. Otherwise a path that drops the
+//! large answers would keep the lease alive at the plane, and nobody could remove the server from its views.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
 use star_core::{alarm::Schedule, time::Time};
 
@@ -18,6 +21,8 @@ use super::{LeaseConfig, LeaseKeeper, LeaseState};
 
 /// The most requests that are under way at one time.
 const UNDER_WAY_MAX: usize = 8;
+/// For how long a server asks for a lease that does not count, if that is more than two leases.
+const PATIENCE_MIN: Duration = Duration::from_secs(2);
 
 /// What the plane is asked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,6 +66,8 @@ pub struct LeaseRequests {
     /// The lease is not asked for, and the views are not read, before.
     ask_at: Time,
     read_at: Time,
+    /// When the lease last counted, or the views were last read. `None` before the first lease.
+    worked_at: Option<Time>,
     /// The times of renewals. Without it, they count from the previous one.
     schedule: Option<Schedule>,
 }
@@ -76,6 +83,7 @@ impl LeaseRequests {
             last_number: 0,
             ask_at: Time::ZERO,
             read_at: Time::ZERO,
+            worked_at: None,
             schedule: None,
         }
     }
@@ -98,6 +106,13 @@ impl LeaseRequests {
     /// What to do at `now`.
     pub fn due(&mut self, now: Time) -> LeaseDue {
         let is_reading = self.under_way.values().any(|(what, _)| *what == LeaseRequest::ReadViews);
+        if matches!(self.keeper.state(now), LeaseState::Holding { .. }) {
+            self.worked_at = Some(now);
+        }
+        if self.worked_at.is_some_and(|at| now.since(at) > PATIENCE_MIN.max(2 * self.config.ttl)) {
+            let at = if is_reading { now + self.config.look_every() } else { self.read_at };
+            return if now >= at { LeaseDue::Ask(LeaseRequest::ReadViews) } else { LeaseDue::Wait(at) };
+        }
         let (what, until, at) = match self.keeper.held() {
             Some((sent, until)) if now < until => {
                 let needs_views = self.keeper.state(now) == LeaseState::NeedViews && !is_reading;
@@ -148,7 +163,10 @@ impl LeaseRequests {
                 self.keeper.lost();
                 self.ask_at = now;
             }
-            (LeaseRequest::ReadViews, LeaseReply::Done) => self.keeper.views_read(sent),
+            (LeaseRequest::ReadViews, LeaseReply::Done) => {
+                self.keeper.views_read(sent);
+                self.worked_at = Some(now);
+            }
             (LeaseRequest::ReadViews, _) => self.read_at = again,
             (LeaseRequest::Acquire | LeaseRequest::Renew, _) => self.ask_at = self.ask_at.max(again),
         }

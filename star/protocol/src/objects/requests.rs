@@ -203,7 +203,8 @@ impl<S: Store> StarNode<S> {
         if self.shared.now >= *until {
             (*until, *count) = (self.shared.now + Duration::from_secs(1), 0);
         }
-        if *count >= stars.max(TEST_WRITES_PER_SECOND) {
+        // A conflict is logged even if space is short. The status reports that shortage by itself.
+        if *count >= stars.max(TEST_WRITES_PER_SECOND) || !self.store.has_disk_room() || !self.store.keeps_reserve() {
             return Ok(Step::Reply(ResponseBody::Done));
         }
         *count += 1;

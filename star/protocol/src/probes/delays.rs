@@ -1,7 +1,7 @@
 //! Decides from the round trips of probes which peers are persistently slow.
 //!
 //! Three things must not count. *Distance* is the shortest round trip of an interval, and is subtracted. A *common load* shows in the
-//! delays of the other servers, which raise the limit. A *single stall* ends in one burst of replies, which fills only one interval.
+//! delays of the other servers, which raise the limit. A *single stall* of a few seconds fills too few intervals.
 //!
 //! Each reply is judged with and without its wait for the disk. Large writes make all disks slow, which would hide any other delay.
 

@@ -350,3 +350,25 @@ fn clocks_further_apart_than_the_margin_are_caught_by_this_world() {
     let mut world = World::new(-150_000, 150_000);
     world.run(&[vec![calm; 30], vec![cut_off; 300]].concat());
 }
+
+#[test]
+fn a_server_that_cannot_read_the_views_stops_asking_for_its_lease() {
+    let mut requests = holding();
+    requests.due(at(20));
+    let mut last_request_ms = 0;
+    for ms in (600..10_000).step_by(10) {
+        while let LeaseDue::Ask(what) = requests.due(at(ms)) {
+            let reply = if what == LeaseRequest::ReadViews { LeaseReply::Failed } else { LeaseReply::Done };
+            last_request_ms = if what == LeaseRequest::ReadViews { last_request_ms } else { ms };
+            let number = requests.sent(what, at(ms));
+            requests.answered(number, reply, at(ms));
+        }
+    }
+    assert!((1_800..=2_020).contains(&last_request_ms), "{last_request_ms}");
+    for wanted in [LeaseRequest::ReadViews, LeaseRequest::Acquire, LeaseRequest::ReadViews] {
+        let (what, number) = ask(&mut requests, at(11_000));
+        assert_eq!(what, wanted);
+        requests.answered(number, LeaseReply::Done, at(11_000));
+    }
+    assert_eq!(requests.state(at(11_000)), LeaseState::Holding { until: at(11_540) });
+}
