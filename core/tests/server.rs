@@ -185,10 +185,29 @@ fn other_servers_are_let_in_where_clients_have_taken_all_places() {
     }
     let mut late = server.connect();
     ask(&mut late, 1, 1);
+    let refusal = answer(&mut late).unwrap();
+    assert!(is_refused(&refusal) && format!("{:?}", refusal.body).contains("[limits] connections_max"));
     assert!(answer(&mut late).is_none(), "a client too many");
-    peer.set_read_timeout(Some(Duration::from_millis(200))).unwrap();
-    let waits = peer.read(&mut [0]).unwrap_err().kind();
-    assert_eq!(waits, std::io::ErrorKind::WouldBlock, "the other server is closed");
+    // More visitors than there are slots for servers. Each gets its status, and none stays.
+    let mut status = Vec::new();
+    frame::encode(FrameKind::Request, 1, &Request::from(RequestBody::Status), &[], &mut status);
+    let mut visitors = Vec::new();
+    for _ in 0..100 {
+        let mut visitor = server.connect();
+        visitor.write_all(&status).unwrap();
+        assert!(matches!(answer(&mut visitor).unwrap().body, ResponseBody::Done));
+        visitors.push(visitor);
+    }
+    let mut later_peer = server.connect();
+    later_peer.write_all(&[frame::MAGIC, FrameKind::Hello as u8]).unwrap();
+    for visitor in &mut visitors {
+        assert_eq!(visitor.read(&mut [0]).unwrap(), 0, "a visitor stays");
+    }
+    for peer in [&mut peer, &mut later_peer] {
+        peer.set_read_timeout(Some(Duration::from_millis(200))).unwrap();
+        let waits = peer.read(&mut [0]).unwrap_err().kind();
+        assert_eq!(waits, std::io::ErrorKind::WouldBlock, "the other server is closed");
+    }
     ask(&mut clients[0], 1, 1);
     assert!(answer(&mut clients[0]).is_some());
 }

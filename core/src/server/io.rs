@@ -5,6 +5,7 @@ mod expiry;
 mod long_responses;
 mod metrics;
 mod sending;
+mod visitors;
 
 use std::{
     collections::VecDeque,
@@ -17,7 +18,7 @@ use std::{
 use mio::{Interest, Registry, event::Event, unix::SourceFd};
 use tokio::task::AbortHandle;
 
-use self::backpressure::Backpressure;
+use self::{backpressure::Backpressure, visitors::Visitor};
 use super::{
     Limits, TcpInfo,
     inbox::{Fill, SharedBuffer},
@@ -75,6 +76,8 @@ pub(crate) struct Connection {
     pub(super) access: Access,
     /// For how many seconds its access has been refused.
     refused_s: u32,
+    /// Set while it is beyond the limit of connections.
+    pub(super) visitor: Option<Visitor>,
     /// Bytes that are not encrypted yet, or whose records the socket has not taken completely.
     pub(super) outbox: Outbox,
     /// Whether it is in [`Io::dirty`].
@@ -240,9 +243,10 @@ impl Io {
         Arc::strong_count(&self.offloaded) - 1
     }
 
-    /// The open connections that are not about to end.
+    /// The open connections that are neither visitors nor about to end.
     pub(crate) fn staying(&self) -> usize {
-        self.connections.iter().flatten().filter(|connection| !connection.is_closing).count() + self.offloaded()
+        let open = self.connections.iter().flatten();
+        open.filter(|one| !one.is_closing && one.visitor.is_none()).count() + self.offloaded()
     }
 
     /// Adds a connection that is not established yet.
@@ -261,6 +265,7 @@ impl Io {
             tls: None,
             access,
             refused_s: 0,
+            visitor: None,
             outbox: Outbox::default(),
             is_dirty: false,
             is_later: false,
@@ -400,7 +405,7 @@ impl Io {
     /// Of the clients' connections on which no whole message has come, the one that has been open for longest; one on which a part
     /// of a message came only where there is no other. A link of ours is none of them, even if nothing comes in there.
     pub(crate) fn longest_silent(&self) -> Option<ConnectionId> {
-        let open = self.connections.iter().flatten();
+        let open = self.connections.iter().flatten().filter(|one| one.visitor.is_none());
         open.filter(|one| one.frames == 0 && !one.is_between_servers() && !one.greets && !one.is_closing)
             .max_by_key(|one| (!one.begun, self.opened.wrapping_sub(one.id.number)))
             .map(|one| one.id)

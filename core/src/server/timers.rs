@@ -115,13 +115,14 @@ fn is_idle<P: Protocol>(state: &mut State<P>, now: Time) -> bool {
         && local.as_ref().is_none_or(|local| local.is_idle_until(now + IDLE_TICK, protocol))
 }
 
-/// Closes connections with a stalled frame, unread responses or no key, and samples the metrics. Runs once a second.
+/// Closes connections with a stalled frame, unread responses, no key or no slot, and samples the metrics. Runs once a second.
 fn expire_connections<P: Protocol>(shared: &Shared<P>) {
     let age_max_s = shared.limits.partial_age_max.as_secs() as u32;
     shared.with_io(|io| {
         io.sample_metrics();
         io.look_after_unread();
         io.close_unauthenticated();
+        io.close_old_visitors();
         for id in io.ids() {
             let Some(connection) = io.get(id).filter(|connection| connection.partial_bytes > 0) else { continue };
             connection.partial_age_s += 1;

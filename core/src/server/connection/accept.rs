@@ -5,7 +5,7 @@ use std::{io, net::SocketAddr, rc::Rc, time::Duration};
 use bytes::BytesMut;
 use rustls::server::Acceptor;
 use tokio::{net::TcpStream, task::yield_now, time::timeout};
-use tracing::debug;
+use tracing::warn;
 
 use super::{Reader, establish};
 use crate::{
@@ -35,8 +35,8 @@ pub(in crate::server) const HANDSHAKES_PER_TURN: usize = 8;
 /// How long a connection may stay open without having proved who it is, where that is required.
 pub(in crate::server) const AUTHENTICATE_WITHIN: Duration = Duration::from_secs(10);
 
-/// Starts a task that admits a new connection. If all slots are taken by clients that have sent a request, only servers are admitted.
-/// The error says why there is no slot at all.
+/// Starts a task that admits a new connection. If all slots are taken by clients that have sent a request, it is a visitor until it
+/// proves to be a server. The error says why there is no slot at all.
 pub(in crate::server) fn accepted<P: Protocol + 'static>(
     shared: &Rc<Shared<P>>,
     stream: TcpStream,
@@ -48,8 +48,8 @@ pub(in crate::server) fn accepted<P: Protocol + 'static>(
         io.open_connections() >= max + over && io.staying() >= max + over
     };
     let has_freed_slot = || close_a_silent_one(shared) && !is_full(0);
-    let is_for_servers = is_full(0) && !has_freed_slot();
-    if is_for_servers && is_full(FOR_SERVERS) {
+    let is_visitor = is_full(0) && !has_freed_slot();
+    if is_visitor && is_full(FOR_SERVERS) {
         // Dropping the stream closes it.
         return Err(format!("all {max} connections are in use ([limits] connections_max)"));
     }
@@ -59,8 +59,10 @@ pub(in crate::server) fn accepted<P: Protocol + 'static>(
     }
     let io = &mut shared.state.borrow_mut().io;
     let id = io.add(Access::new(&shared.security, Some(from.ip())));
-    let mut arrival =
-        Arrival { shared: Rc::clone(shared), id, from, is_for_servers, tls: None, input: BytesMut::new() };
+    if is_visitor {
+        io.add_visitor(id);
+    }
+    let mut arrival = Arrival { shared: Rc::clone(shared), id, from, tls: None, input: BytesMut::new() };
     let task = shared.supervisor.spawn(async move {
         if arrival.admit(stream).await.is_none() {
             arrival.shared.state.borrow_mut().io.remove(id);
@@ -82,8 +84,6 @@ struct Arrival<P: Protocol> {
     shared: Rc<Shared<P>>,
     id: ConnectionId,
     from: SocketAddr,
-    /// Whether a client gets no response here, because all slots are taken.
-    is_for_servers: bool,
     tls: Option<Box<Session>>,
     /// The frames that came with the end of the handshake.
     input: BytesMut,
@@ -95,6 +95,12 @@ impl<P: Protocol> Arrival<P> {
         // A dropped write half sends a FIN, so a refused client sees the end of the stream before any reset.
         let (reader, writer) = stream.into_split();
         let purpose = self.accept(reader.as_ref()).await?;
+        if purpose != Purpose::Client {
+            self.with(|connection| connection.visitor = None);
+        } else if self.with(|connection| connection.visitor.is_some())? {
+            let max = self.shared.limits.connections_max;
+            warn!("new clients get only the status: all {max} connections are in use ([limits] connections_max)");
+        }
         if purpose == Purpose::Peer {
             self.with(|connection| connection.greets = true);
             self.shared.joined().await;
@@ -137,27 +143,14 @@ impl<P: Protocol> Arrival<P> {
             self.with(|connection| connection.access.list());
         }
         // Where keys are required, the first frame is refused like a client's.
-        let purpose = if self.with(|connection| connection.access.refusal()).flatten().is_some() {
-            Purpose::Client
-        } else {
-            purpose
-        };
-        self.has_space_for(purpose).then_some(purpose)
-    }
-
-    fn has_space_for(&self, purpose: Purpose) -> bool {
-        let has_space = !self.is_for_servers || purpose != Purpose::Client;
-        if !has_space {
-            let max = self.shared.limits.connections_max;
-            debug!(from = %self.from, max, "closing a client connection: the connection limit is reached");
-        }
-        has_space
+        let is_refused = self.with(|connection| connection.access.refusal()).flatten().is_some();
+        Some(if is_refused { Purpose::Client } else { purpose })
     }
 
     async fn accept_tls(&mut self, socket: &TcpStream, certificates: &Certificates) -> Option<Purpose> {
         let handshake = timeout(AUTHENTICATE_WITHIN, self.handshake(socket, certificates)).await;
         let (mut session, purpose) = match handshake.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
-            Ok(established) => established?,
+            Ok(established) => established,
             Err(error) => {
                 let cause = error.get_ref().and_then(|cause| cause.downcast_ref::<rustls::Error>());
                 // A client that goes away during the handshake was not refused.
@@ -187,12 +180,7 @@ impl<P: Protocol> Arrival<P> {
         Some(purpose)
     }
 
-    /// Returns `None` if the connection limit leaves no space for the connection.
-    async fn handshake(
-        &self,
-        socket: &TcpStream,
-        certificates: &Certificates,
-    ) -> io::Result<Option<(Box<Session>, Purpose)>> {
+    async fn handshake(&self, socket: &TcpStream, certificates: &Certificates) -> io::Result<(Box<Session>, Purpose)> {
         let refuse = |(error, mut alert): (rustls::Error, rustls::server::AcceptedAlert)| {
             let _ = alert.write(&mut Socket(socket));
             io::Error::new(io::ErrorKind::InvalidData, error)
@@ -208,14 +196,16 @@ impl<P: Protocol> Arrival<P> {
             accepted.client_hello().alpn().is_some_and(|mut all| all.any(|one| one == purpose.alpn()))
         };
         let purpose = [Purpose::Peer, Purpose::Control].into_iter().find(is_offered).unwrap_or_default();
-        if !self.has_space_for(purpose) {
-            return Ok(None);
-        }
+        self.with(|connection| {
+            if let Some(visitor) = &mut connection.visitor {
+                visitor.may_be_server = purpose != Purpose::Client;
+            }
+        });
         // Servers have a queue of their own, so that they do not wait for a crowd of clients.
         let permit = self.shared.handshakes[usize::from(purpose != Purpose::Client)].acquire().await;
         let connection = accepted.into_connection(certificates.server_config.clone()).map_err(refuse)?;
         yield_now().await;
         drop(permit);
-        Ok(Some((Session::handshake(connection.into(), socket).await?, purpose)))
+        Ok((Session::handshake(connection.into(), socket).await?, purpose))
     }
 }

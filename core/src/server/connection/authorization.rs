@@ -3,7 +3,7 @@
 use super::{Handler, Next};
 use crate::{
     message::{
-        ResponseBody,
+        ObjectRequest, RequestBody, ResponseBody,
         frame::{self, Frame, FrameKind},
     },
     protocol::{Input, Protocol},
@@ -14,6 +14,14 @@ use crate::{
     server::{io::JSON_REQUEST, operation::Operation},
 };
 
+/// Returns whether a request is one of those with which `star status` judges a server.
+fn is_of_status(body: &RequestBody) -> bool {
+    match body {
+        RequestBody::Object(request) => matches!(**request, ObjectRequest::TestWrite { .. }),
+        other => matches!(other, RequestBody::Status),
+    }
+}
+
 impl<P: Protocol> Handler<'_, P> {
     /// Returns `None` if the connection is gone.
     pub(super) fn with_access<T>(&mut self, use_it: impl FnOnce(&mut Access) -> T) -> Option<T> {
@@ -22,7 +30,9 @@ impl<P: Protocol> Handler<'_, P> {
 
     /// Notes whether the next frames need a check, and limits their size for a connection that is refused.
     pub(super) fn review_access(&mut self) {
-        let state = self.with_access(|access| (access.refusal().is_some(), !access.is_unrestricted()));
+        let connection = self.state.io.get(self.id);
+        let state = connection
+            .map(|one| (one.access.refusal().is_some(), !one.access.is_unrestricted() || one.visitor.is_some()));
         let is_refused;
         (is_refused, self.is_restricted) = state.unwrap_or((true, true));
         self.reader.decoder.set_limits(if is_refused { [login::FRAME_BYTES_MAX; 2] } else { self.reader.frame_limits });
@@ -62,7 +72,12 @@ impl<P: Protocol> Handler<'_, P> {
     /// Checks an action, and may narrow it.
     #[inline]
     pub(super) fn authorize(&mut self, action: Action<'_>) -> Result<(), Box<Denial>> {
-        if self.is_restricted { self.authorize_restricted(|access| access.authorize(action)) } else { Ok(()) }
+        if !self.is_restricted {
+            return Ok(());
+        }
+        let needs_slot = !matches!(action, Action::Any);
+        self.authorize_restricted(|access| access.authorize(action))?;
+        if needs_slot { self.state.io.refuse_visitor(self.id).map_err(Box::new) } else { Ok(()) }
     }
 
     /// Checks the request that was queued last, and may narrow it. A refused one leaves the queue.
@@ -71,6 +86,9 @@ impl<P: Protocol> Handler<'_, P> {
         let Some(Input::Request { token, request }) = self.reader.inputs.last_mut() else { return Next::Read };
         let frame_id = token.request;
         let decision = match self.state.io.get(self.id) {
+            Some(connection) if connection.visitor.is_some() && !is_of_status(&request.body) => {
+                self.state.io.refuse_visitor(self.id)
+            }
             Some(connection) => connection.access.authorize_request(self.now, frame_id, request),
             None => Err(Access::default().deny(Refusal::NoKey)),
         };
