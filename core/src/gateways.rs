@@ -10,8 +10,6 @@ use serde::{Deserialize, Serialize};
 pub use self::registry::Registry;
 use crate::message::{from_postcard, to_postcard};
 
-/// The field of a server's status that has its [`Entry`] of each gateway.
-pub const STATUS_FIELD: &str = "gateways";
 /// How often a gateway sends a heartbeat to each server.
 pub const HEARTBEAT_EVERY: Duration = Duration::from_secs(2);
 /// A gateway is missing if no server has had a heartbeat for this long.

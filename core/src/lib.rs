@@ -20,7 +20,6 @@ pub mod error;
 pub mod gateways;
 #[cfg(feature = "server")]
 pub mod git_ignore;
-pub mod health;
 pub mod hex;
 pub mod ids;
 pub mod key;

@@ -7,13 +7,16 @@ use serde::{Deserialize, Serialize};
 use crate::{
     ids::{Epoch, Incarnation, Seq, ServerId, StarId, Version},
     key::Key,
+    memory::MemoryUsage,
     security::SecurityStatus,
-    storage::PlacementStatus,
+    storage::{PlacementStatus, StorageStatus},
     store::{JournalUsage, ReadersUsage, Usage},
     view::{ClusterState, ServerRecord, View},
 };
 
 /// A server's status. The servers of other systems say less: what is missing has its default.
+///
+/// The server loop adds what the protocol does not know with [`with_field`], so such a field is left out while it has its default.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ServerStatus {
@@ -60,6 +63,29 @@ pub struct ServerStatus {
     /// Whether the server's objects are deleted when it stops.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_temporary: bool,
+    /// Whether it refuses most writes as `OVERLOADED`.
+    #[serde(rename = "overloaded", skip_serializing_if = "is_default")]
+    pub is_overloaded: bool,
+    /// Its `[limits] connections_max`, if the connection of this request is beyond that.
+    #[serde(skip_serializing_if = "is_default")]
+    pub reached_connections_max: Option<usize>,
+    /// Its disks, its key index, and its copies of shards that have moved away.
+    #[serde(skip_serializing_if = "is_default")]
+    pub storage: Box<StorageStatus>,
+    /// What its planner goes by.
+    #[serde(skip_serializing_if = "is_default")]
+    pub placement: Box<PlacementStatus>,
+    /// Where its process's memory is.
+    #[serde(skip_serializing_if = "is_default")]
+    pub memory: MemoryUsage,
+    /// What it knows of each S3 gateway; `None` if it does not track them.
+    #[cfg(feature = "server")]
+    #[serde(skip_serializing_if = "is_default")]
+    pub gateways: Option<Vec<crate::gateways::Entry>>,
+}
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
 }
 
 /// What a server did since it started.
@@ -305,6 +331,16 @@ impl ServerStatus {
         crate::network::is_name(addr) && owners().next().is_some() && owners().all(|record| record.name != self.name)
     }
 
+    /// Returns for how long its oldest uncommitted write has waited, in milliseconds.
+    pub fn oldest_write_ms(&self) -> u64 {
+        self.stars.iter().map(|star| star.oldest_write_ms).max().unwrap_or_default()
+    }
+
+    /// Returns whether the server has registered with a journal on a memory file system.
+    pub fn has_journal_in_memory(&self) -> bool {
+        self.journal.is_some() && self.record().is_some_and(|record| record.journals && !record.durable)
+    }
+
     /// The file of its mapped store, for processes on the same machine.
     pub fn store_path(&self) -> Option<&str> {
         self.record()?.store.as_deref()
@@ -320,6 +356,10 @@ impl ServerStatus {
         if self.lease_ms == 0 {
             return Readiness::NoLease;
         }
+        // The planner's report may be older than the views.
+        if self.placement.is_spare && !stars.iter().any(|view| self.belongs_to(view, Some(self.placement.replicas))) {
+            return Readiness::Ready { serving: 0, leading: 0 };
+        }
         let serves = |view: &&&View| self.stars.iter().any(|own| own.id == view.star && own.serving);
         let mine: Vec<&View> = stars.iter().filter(|view| self.belongs_to(view, None)).collect();
         let serving = mine.iter().filter(serves).count();
@@ -330,22 +370,6 @@ impl ServerStatus {
             return Readiness::Joining { serving, wanted };
         }
         Readiness::Ready { serving, leading: mine.iter().filter(|view| view.leader == self.id).count() }
-    }
-
-    /// Returns the readiness, given the JSON that this status was parsed from.
-    ///
-    /// Only the JSON says whether the planner has no star for a server. [`Self::readiness`] takes such a server for joining.
-    pub fn readiness_with(&self, status_json: &str) -> Readiness {
-        let is_spare = || {
-            let Some(own) = field::<PlacementStatus>(status_json, PlacementStatus::FIELD) else { return false };
-            let mut views = self.cluster.iter().flat_map(|cluster| &cluster.stars);
-            // The server's report may be older than the views.
-            own.is_spare && !views.any(|view| self.belongs_to(view, Some(own.replicas)))
-        };
-        match self.readiness() {
-            Readiness::Joining { .. } if is_spare() => Readiness::Ready { serving: 0, leading: 0 },
-            readiness => readiness,
-        }
     }
 
     /// Whether this server is in the star, or must come into it: the planner takes servers into one star after another.
@@ -378,19 +402,19 @@ impl ServerStatus {
 /// Begins each log line about the progress of loading a journal. A server answers no STATUS then, so programs look for this instead.
 pub const LOADING_JOURNAL: &str = "loading the journal:";
 
-/// The field of a server's status that is `true` while it refuses most writes as `OVERLOADED`, and absent otherwise.
-pub const OVERLOADED_FIELD: &str = "overloaded";
-
 /// Returns a status with a further field, for the layers above the protocol that has encoded it. `None` unless it is an object with fields.
 pub fn with_field(status_json: &str, name: &str, value: &impl Serialize) -> Option<String> {
     let fields = status_json.strip_suffix('}').filter(|fields| fields.contains(':'))?;
     Some(format!(r#"{fields},"{name}":{}}}"#, serde_json::to_string(value).ok()?))
 }
 
-/// Returns a field that [`with_field`] has added.
-pub fn field<T: serde::de::DeserializeOwned>(status_json: &str, name: &str) -> Option<T> {
-    let mut fields: serde_json::Map<String, serde_json::Value> = serde_json::from_str(status_json).ok()?;
-    serde_json::from_value(fields.remove(name)?).ok()
+/// Formats a list: `a`, `a and b`, `a, b and c`.
+pub fn list(items: impl IntoIterator<Item = impl fmt::Display>) -> String {
+    let items: Vec<String> = items.into_iter().map(|item| item.to_string()).collect();
+    match items.as_slice() {
+        [first @ .., last] if !first.is_empty() => format!("{} and {last}", first.join(", ")),
+        _ => items.concat(),
+    }
 }
 
 #[cfg(test)]
@@ -472,7 +496,8 @@ mod tests {
             let past = vec![crate::view::Past { epoch: Epoch(0), members: vec![ServerId(0), ServerId(former)] }];
             let status = status(500, &[false], vec![View { past, ..view(0, &[0], 0) }]);
             let placement = PlacementStatus { replicas, is_spare: true, ..PlacementStatus::default() };
-            status.readiness_with(&with_field(&status.to_json(), PlacementStatus::FIELD, &placement).unwrap())
+            let text = with_field(&status.to_json(), "placement", &placement).unwrap();
+            serde_json::from_str::<ServerStatus>(&text).unwrap().readiness()
         };
         let ready = Readiness::Ready { serving: 0, leading: 0 };
         assert_eq!(readiness(2, 1), Readiness::Joining { serving: 0, wanted: 1 });

@@ -57,9 +57,6 @@ pub struct KeyIndexStatus {
 }
 
 impl StorageStatus {
-    /// The name of the field in a status.
-    pub const FIELD: &str = "storage";
-
     /// Returns one sentence for each failed disk.
     pub fn warnings(&self) -> impl Iterator<Item = String> {
         self.disks.iter().filter(|disk| disk.state == DiskState::Failed).map(|disk| {
@@ -182,11 +179,6 @@ pub struct SettingsStatus {
     pub differing: BTreeMap<String, BTreeMap<String, u64>>,
     /// The servers that have not reported their configuration since they started.
     pub unreported: Vec<String>,
-}
-
-impl PlacementStatus {
-    /// The name of the field in a status.
-    pub const FIELD: &str = "placement";
 }
 
 /// The time that a server has to return before its stars are copied to others.

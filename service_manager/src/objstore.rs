@@ -91,9 +91,9 @@ pub(crate) async fn health(
     options: ClientOptions,
     seen: &mut Vec<ServerStatus>,
 ) -> Result<String, String> {
-    let (first, readiness) = status(name, addr, &options).await?;
+    let first = status(name, addr, &options).await?;
     seen.push(first.clone());
-    let (mut serving, mut leading) = ready(&first, readiness)?;
+    let (mut serving, mut leading) = ready(&first)?;
     if first.record().is_some_and(star_core::ServerRecord::is_witness) {
         return Ok("is a witness".to_owned());
     }
@@ -101,9 +101,9 @@ pub(crate) async fn health(
     let others: Vec<_> = servers.iter().filter(|one| one.machine == name && one.standing.is_active()).collect();
     for other in &others {
         let lacks = |why| format!("{}: {why}", other.name);
-        let (status, readiness) = status(&other.name, &other.addr, &options).await.map_err(lacks)?;
+        let status = status(&other.name, &other.addr, &options).await.map_err(lacks)?;
         seen.push(status.clone());
-        let parts = ready(&status, readiness).map_err(lacks)?;
+        let parts = ready(&status).map_err(lacks)?;
         (serving, leading) = (serving + parts.0, leading + parts.1);
     }
     if others.len() + 1 < writers {
@@ -112,7 +112,7 @@ pub(crate) async fn health(
     Ok(Readiness::Ready { serving, leading }.to_string())
 }
 
-async fn status(name: &str, addr: &str, options: &ClientOptions) -> Result<(ServerStatus, Readiness), String> {
+async fn status(name: &str, addr: &str, options: &ClientOptions) -> Result<ServerStatus, String> {
     let client = TcpClient::new(addr.to_owned(), options.clone());
     let answer = client.call(&RequestBody::Status.into()).await.map_err(|error| error.to_string())?;
     let text = match answer.body {
@@ -122,16 +122,12 @@ async fn status(name: &str, addr: &str, options: &ClientOptions) -> Result<(Serv
     };
     let status: ServerStatus =
         serde_json::from_str(&text).map_err(|error| format!("cannot parse its status: {error}"))?;
-    let readiness = status.readiness_with(&text);
-    if status.name == name {
-        Ok((status, readiness))
-    } else {
-        Err(format!("another server, {}, answers at {addr}", status.name))
-    }
+    if status.name == name { Ok(status) } else { Err(format!("another server, {}, answers at {addr}", status.name)) }
 }
 
 /// How many stars a server serves and leads, if it is ready.
-fn ready(status: &ServerStatus, readiness: Readiness) -> Result<(usize, usize), String> {
+fn ready(status: &ServerStatus) -> Result<(usize, usize), String> {
+    let readiness = status.readiness();
     match (readiness, status.plane.as_ref().and_then(|plane| plane.note())) {
         (Readiness::Ready { serving, leading }, _) => Ok((serving, leading)),
         (_, Some(note)) => Err(format!("{readiness} ({note})")),

@@ -103,14 +103,4 @@ impl MemoryUsage {
             shares: COUNTED.map(share).into(),
         }
     }
-
-    /// Returns the field `memory` of a status.
-    pub fn of_status(status_json: &str) -> Option<Self> {
-        crate::status::field(status_json, "memory")
-    }
-
-    /// Returns a status with this as its field `memory`. `None` unless the status is an object with fields.
-    pub fn add_to_status(&self, status_json: &str) -> Option<String> {
-        crate::status::with_field(status_json, "memory", self)
-    }
 }

@@ -1,8 +1,11 @@
 //! The cluster document, and the status of a server.
 
+use star_admin::{
+    health::judge,
+    status::{ClusterStatus, ServerLine, UP},
+};
 use star_core::{
     ClusterState, Epoch, Incarnation, ServerId, ServerRecord, StarId, View,
-    health::{self, Probe},
     note::Note,
     status::{PlaneStatus, ServerStatus, StarStatus},
     store::{JournalUsage, ReadersUsage},
@@ -54,10 +57,14 @@ pub(crate) fn status(input: &[u8]) -> bool {
     for status in statuses.iter().flatten() {
         drop((status.readiness().to_string(), status.store_path(), status.counters.reads()));
     }
-    let names: Vec<_> = (0..statuses.len()).map(|id| format!("s{id}")).collect();
-    let probes: Vec<_> = names.iter().zip(&statuses).map(|(name, status)| Probe::new(name, status.as_ref())).collect();
-    drop(health::assess(&probes));
-    statuses[0].is_some()
+    let line = |(id, own): (usize, Option<ServerStatus>)| ServerLine {
+        own,
+        ..ServerLine::new(format!("s{id}"), String::new(), UP)
+    };
+    let servers = statuses.into_iter().enumerate().map(line).collect();
+    let cluster = ClusterStatus { servers, ..ClusterStatus::default() };
+    drop(judge(&cluster));
+    cluster.servers[0].own.is_some()
 }
 
 pub(crate) fn status_seeds() -> Vec<Vec<u8>> {

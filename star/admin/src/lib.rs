@@ -7,6 +7,7 @@ pub mod backups;
 mod browser;
 mod console;
 pub mod format;
+pub mod health;
 mod http;
 mod listener;
 mod metrics;
@@ -16,6 +17,7 @@ mod snapshot;
 pub mod status;
 
 use std::{
+    collections::BTreeMap,
     io,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     rc::Rc,
@@ -43,7 +45,7 @@ use self::{
     http::{Error, Request, Response},
     listener::Listener,
     snapshot::Cache,
-    status::{ClusterStatus, buckets::Buckets, storage::Storage},
+    status::{ClusterStatus, buckets::Buckets},
 };
 
 /// The default port of a machine's first server, and of `star up`.
@@ -171,7 +173,7 @@ impl AdminPort {
                 has_started,
                 gateway,
                 cluster: Cache::default(),
-                storage: Cache::default(),
+                test_writes: Cache::default(),
                 buckets: Cache::default(),
                 backups: Cache::default(),
                 readiness: Cache::default(),
@@ -226,7 +228,7 @@ struct State {
     has_started: Arc<AtomicBool>,
     gateway: Arc<OnceLock<OwnGateway>>,
     cluster: Cache<ClusterStatus>,
-    storage: Cache<Storage>,
+    test_writes: Cache<BTreeMap<String, String>>,
     buckets: Cache<Option<Buckets>>,
     backups: Cache<Option<Backups>>,
     readiness: Cache<anyhow::Result<()>>,

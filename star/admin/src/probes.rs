@@ -81,8 +81,8 @@ async fn check_machine(state: &State, addr: &str) -> anyhow::Result<ServerStatus
 }
 
 async fn check_write_thread(client: TcpClient) -> anyhow::Result<ServerStatus> {
-    let (status, text) = status::status_and_text(&client).await?;
-    let result = match status.readiness_with(&text) {
+    let status = status::ask_through(&client).await?;
+    let result = match status.readiness() {
         _ if status.record().is_some_and(|record| record.standing != Standing::Active) => Err(anyhow!("is drained")),
         _ if status.record().is_some_and(ServerRecord::is_demoted) => {
             Err(anyhow!("is demoted, because it delayed writes"))

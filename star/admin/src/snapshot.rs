@@ -5,7 +5,6 @@ use std::{rc::Rc, time::Duration};
 use bytes::Bytes;
 use star_core::{
     Clock, Time,
-    health::{Assessment, Level},
     message::{Local, Response, ResponseBody, Wire, frame::FrameKind},
     metrics::RequestMetrics,
     network::TcpClient,
@@ -15,11 +14,13 @@ use tokio::sync::Mutex;
 use super::State;
 use crate::{
     backups::Backups,
-    status::{self, ClusterStatus, ServerLine, buckets::Buckets, storage::Storage},
+    health::{Assessment, Level, judge},
+    status::{self, ClusterStatus, ServerLine, buckets::Buckets},
 };
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 const CACHED_FOR: Duration = Duration::from_millis(250);
+const TEST_WRITES_CACHED_FOR: Duration = Duration::from_secs(1);
 /// The buckets take a scan, and a request or two for each.
 const BUCKETS_CACHED_FOR: Duration = Duration::from_secs(30);
 const BACKUPS_CACHED_FOR: Duration = Duration::from_secs(5);
@@ -80,22 +81,17 @@ impl State {
         self.cluster.get(Box::pin(gather)).await
     }
 
-    async fn storage(&self, cluster: &ClusterStatus) -> Rc<Storage> {
-        let gather =
-            async { Storage::of(cluster, &status::status_texts(cluster, REQUEST_TIMEOUT, &self.credentials()).await) };
-        self.storage.get(Box::pin(gather)).await
-    }
-
-    /// Returns the judgement of `star status`, with the storage that it is based on.
-    pub(super) async fn health(&self, cluster: &ClusterStatus) -> (Assessment, Rc<Storage>) {
-        let storage = self.storage(cluster).await;
-        (status::judge(cluster, &storage), storage)
+    /// Tries writes, and returns the judgement of `star status`.
+    pub(super) async fn health(&self, cluster: &ClusterStatus) -> Assessment {
+        let send = async { status::test_writes(cluster, REQUEST_TIMEOUT, &self.credentials()).await };
+        let failed = self.test_writes.get_for(TEST_WRITES_CACHED_FOR, Box::pin(send)).await;
+        judge(&ClusterStatus { failed_test_writes: Rc::unwrap_or_clone(failed), ..cluster.clone() })
     }
 
     /// Returns `None` if the buckets cannot be read.
     pub(super) async fn buckets(&self, cluster: &ClusterStatus) -> Rc<Option<Buckets>> {
         // Not cached, so that the first result after a start or an outage is not delayed.
-        if cluster.assess().level == Level::Unavailable {
+        if judge(cluster).level == Level::Unavailable {
             return Rc::default();
         }
         let options = self.client_options(REQUEST_TIMEOUT, self.credentials());
@@ -105,7 +101,7 @@ impl State {
 
     /// Returns `None` if the record of the last backups cannot be read.
     pub(super) async fn backups(&self, cluster: &ClusterStatus) -> Rc<Option<Backups>> {
-        if cluster.assess().level == Level::Unavailable {
+        if judge(cluster).level == Level::Unavailable {
             return Rc::default();
         }
         let options = self.client_options(REQUEST_TIMEOUT, self.credentials());
@@ -113,9 +109,9 @@ impl State {
         self.backups.get_for(BACKUPS_CACHED_FOR, Box::pin(gather)).await
     }
 
-    /// Returns `None` if the server does not respond, or is too old to have metrics.
+    /// Returns `None` if the server does not respond.
     pub(super) async fn request_metrics(&self, server: &ServerLine, history_since_s: u64) -> Option<RequestMetrics> {
-        server.version.as_ref()?;
+        server.own.as_ref()?;
         let mut header = Vec::new();
         Local::Metrics { history_since_s }.encode_header(&mut header);
         let (_, header, tail) =

@@ -157,7 +157,7 @@ fn cold_keys_are_read_listed_and_replaced_and_survive_a_kill_of_all_servers() {
         // Blocking reads are the exception. A missing wait would cause one for most keys.
         assert!(index(addr)["blocking_reads"].as_u64().unwrap() < KEYS as u64 / 10, "{}", index(addr));
     }
-    assert!(place.run(&["status"]).expect(0).stdout.contains("keys are only on disk"));
+    assert!(place.run(&["status", "--details"]).expect(0).stdout.contains("keys are only on disk"));
     running.kill_at_once(&place.names);
     place.names.iter().for_each(|name| running.start(name, &[]));
     running.wait_until_up();

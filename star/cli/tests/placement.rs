@@ -82,10 +82,11 @@ fn old_servers_free_the_space_of_the_stars_that_new_ones_take() {
     let place = Place::new(3).with_cluster("replicas = 3\nstars = 8").with("[journal]\ncapacity_bytes = \"1 GiB\"");
     let mut running = Cluster::serve(&place);
     fill(&place, OBJECTS);
-    wait_for_status(&place, "usable space: 1.0 GiB");
+    let shows = |words: &str| place.run(&["status", "--details"]).stdout.contains(words);
+    wait_until("1 GiB is usable", || shows("usable space: 1.0 GiB"));
     let addrs = ["d", "e", "f"].map(|name| (name, free_addr()));
     addrs.iter().for_each(|(name, addr)| running.add(name, addr, &[]));
-    wait_for_status(&place, "usable space: 2.0 GiB");
+    wait_until("2 GiB are usable", || shows("usable space: 2.0 GiB"));
     for name in &place.names {
         wait_until("the space is free", || {
             pause();

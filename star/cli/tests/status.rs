@@ -1,7 +1,7 @@
 //! Tests the first sentence of `star status`, and the exit codes of `--check`, while real servers fail.
 
 use serde_json::{Value, json};
-use star_test_support::{Cluster, Place, Signal, free_addr, star, wait_until};
+use star_test_support::{Cluster, Place, Signal, Wire, free_addr, star, wait_until};
 
 /// Waits until `star status --check` begins with this sentence, and returns its exit code.
 #[track_caller]
@@ -130,4 +130,73 @@ fn waiting_stars_are_still_reported_after_an_outage_of_the_control_plane() {
     });
     servers.signal("b", Signal::CONT);
     wait_until("a names that server again", is_reported);
+}
+
+#[test]
+fn shards_and_lines_that_only_inform_need_a_flag() {
+    let place = Place::new(3);
+    let _servers = Cluster::serve(&place);
+    let plain = place.run(&["status", "--check", "--wait", "2m"]).expect(0).stdout;
+    let details = place.run(&["status", "--details"]).expect(0).stdout;
+    for words in ["leads stars", "control plane: embedded", "last backup"] {
+        assert!(plain.contains(words) && details.contains(words), "{words}: {plain}{details}");
+    }
+    for words in ["epoch", "reader threads", "memory of a", "last scrub pass", "last comparison", "usable space"] {
+        assert!(!plain.contains(words) && details.contains(words), "{words}: {plain}{details}");
+    }
+}
+
+#[test]
+fn the_status_commits_a_write_and_leaves_no_key() {
+    let place = Place::new(3);
+    let _servers = Cluster::serve(&place);
+    let own = |addr: &str| Wire::connect(addr).ask(&json!({"type": "STATUS"}))["server"].take();
+    let committed = || -> u64 {
+        let status = own(&place.addrs[0]);
+        status["stars"].as_array().expect("stars").iter().filter_map(|star| star["committed"].as_u64()).sum()
+    };
+    let before = committed();
+    wait_until("a test write commits", || place.run(&["status", "--check"]).code == Some(0) && committed() > before);
+    assert!(status(&place)["health"]["oldest_write_ms"].is_u64());
+    assert_eq!(place.run(&["ls"]).expect(0).stdout, "");
+    for addr in &place.addrs {
+        assert_eq!(own(addr)["store"]["objects"], 0);
+    }
+}
+
+#[test]
+fn a_server_at_its_limit_of_connections_gives_its_status_and_admits_other_servers() {
+    let place = Place::new(3).with("[limits]\nconnections_max = 40");
+    let mut servers = Cluster::serve(&place);
+    let get = json!({"type": "GET", "key": "k"});
+    let mut leaked = Vec::new();
+    // Other connections end meanwhile, so each call takes the slots that have become free.
+    let mut leak = || {
+        loop {
+            let mut wire = Wire::connect(&place.addrs[0]);
+            let response = wire.ask(&get);
+            if response["code"] == "OVERLOADED" {
+                assert!(response.to_string().contains("[limits] connections_max"), "{response}");
+                assert!(wire.is_closed());
+                break;
+            }
+            leaked.push(wire);
+            assert!(leaked.len() <= 40, "the limit does not hold");
+        }
+    };
+    wait_until("the status names the limit", || {
+        leak();
+        let run = place.run(&["status", "--check"]);
+        let start = "Degraded: a refuses new clients, because all of its 40 connections are in use";
+        run.code == Some(5) && run.stdout.starts_with(start) && run.stdout.contains("[limits] connections_max")
+    });
+    wait_until("the log names the limit", || place.log("a").contains("[limits] connections_max"));
+
+    servers.stop("b", Signal::TERM);
+    leak();
+    servers.start("b", &[]);
+    servers.wait_until_up();
+    wait_until("a client that is connected is served", || leaked[0].ask(&get)["status"] == "NOT_FOUND");
+    drop(leaked);
+    place.run(&["status", "--check", "--wait", "2m"]).expect(0);
 }

@@ -17,8 +17,6 @@ use star_core::{
         lists::List,
         requests::{Asker, NewWrite, RequestLimits, Requests},
     },
-    status::{OVERLOADED_FIELD, with_field},
-    storage::StorageStatus,
     store::{Modified, Store},
     time::Time,
     view::{Claim, Offer},
@@ -180,6 +178,7 @@ impl<S: Store> StarNode<S> {
                 let me = cluster.server(self.config.me);
                 if me.is_some_and(|record| record.incarnation == self.config.incarnation) {
                     self.shared.cluster_mark = cluster_mark(&cluster.cluster);
+                    self.shared.progress.forget_restarted(self.shared.cluster.as_deref(), &cluster);
                     self.shared.cluster = Some(Arc::clone(&cluster));
                     self.shared.leaders = cluster.stars.iter().map(|view| view.leader).collect::<Set<_>>().len();
                     self.store.rely_on_journal(cluster.relies_on_journals());
@@ -362,11 +361,7 @@ impl<S: Store> Requests<Message> for StarNode<S> {
     }
 
     fn status(&self) -> String {
-        let mut status = self.status().to_json();
-        if self.shared.overload.is_overloaded() {
-            status = with_field(&status, OVERLOADED_FIELD, &true).unwrap_or(status);
-        }
-        self.storage().and_then(|storage| with_field(&status, StorageStatus::FIELD, &storage)).unwrap_or(status)
+        self.status().to_json()
     }
 }
 

@@ -97,14 +97,6 @@ impl<S: Store> StarNode<S> {
         Some(plane)
     }
 
-    /// Returns the field `storage` of the status; `None` if there is neither a journal nor a moved star.
-    pub(crate) fn storage(&self) -> Option<StorageStatus> {
-        let moved = self.moved_stars();
-        let mut storage = self.store.storage().or_else(|| (!moved.is_empty()).then(StorageStatus::default))?;
-        storage.moved = moved;
-        Some(storage)
-    }
-
     /// This server's status.
     pub(crate) fn status(&self) -> ServerStatus {
         let star = |replica: &super::replica::Replica| StarStatus {
@@ -128,9 +120,6 @@ impl<S: Store> StarNode<S> {
         counters.reads_clean += readers.map_or(0, |readers| readers.reads);
         ServerStatus {
             version: star_core::VERSION.to_owned(),
-            // The server loop adds it, because it depends on who asks.
-            is_open: false,
-            security: None,
             name: self.config.name.clone(),
             id: self.config.me,
             incarnation: self.config.incarnation,
@@ -147,6 +136,10 @@ impl<S: Store> StarNode<S> {
             slow_links_from: self.slow_links(),
             plane: self.plane_status(),
             cluster: self.shared.cluster.as_deref().cloned(),
+            is_overloaded: self.shared.overload.is_overloaded(),
+            storage: Box::new(StorageStatus { moved: self.moved_stars(), ..self.store.storage().unwrap_or_default() }),
+            // The server loop adds the rest.
+            ..ServerStatus::default()
         }
     }
 

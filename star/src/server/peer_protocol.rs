@@ -14,11 +14,11 @@ use std::{
 use bytes::Bytes;
 use star_core::{
     VERSION,
-    health::list,
     message::{PEER_PROTOCOL, frame::FrameKind},
     network::{Cause, ClientOptions, TcpClient},
     security::{Certificates, Credentials},
     server::stand_by,
+    status::list,
 };
 use star_host::{ControlOptions, HostError};
 use star_raft::store::stored_members;

@@ -7,7 +7,6 @@ use std::{
 };
 
 use rustix::net::{SendFlags, send};
-use tokio::sync::watch;
 use tracing::debug;
 
 use super::{Connection, ConnectionId, Io, JSON_REQUEST};
@@ -23,7 +22,6 @@ use crate::{
     protocol::{Effects, Token},
     security::Session,
     status::with_field,
-    storage::PlacementStatus,
 };
 
 /// Writes without blocking, and returns how many bytes of `slices` are done.
@@ -191,19 +189,25 @@ impl Io {
     /// Adds what the protocol does not know to a status, and removes what the client may not see. `None` if nothing changes.
     #[cold]
     fn adjust_response(&mut self, token: Token, body: &ResponseBody) -> Option<ResponseBody> {
-        let extended = if let ResponseBody::Status(text) = body { self.extend_status(text) } else { None };
-        let connection = self.get(ConnectionId::from_token(token))?;
-        connection.access.adjust_response(token.request, extended.as_ref().unwrap_or(body)).or(extended)
+        let id = ConnectionId::from_token(token);
+        let is_visitor = self.get(id)?.visitor.is_some();
+        let extended = if let ResponseBody::Status(text) = body { self.extend_status(text, is_visitor) } else { None };
+        self.get(id)?.access.adjust_response(token.request, extended.as_ref().unwrap_or(body)).or(extended)
     }
 
-    fn extend_status(&self, text: &str) -> Option<ResponseBody> {
-        let mut text = MemoryUsage::measure().add_to_status(text)?;
+    /// The names are those of the fields of [`crate::status::ServerStatus`].
+    fn extend_status(&self, text: &str, is_visitor: bool) -> Option<ResponseBody> {
+        let mut text = with_field(text, "memory", &MemoryUsage::measure())?;
         if let Some(registry) = &self.gateways {
-            text = with_field(&text, crate::gateways::STATUS_FIELD, &registry.entries())?;
+            text = with_field(&text, "gateways", &registry.entries())?;
         }
-        let placement = self.placement.as_ref().map(watch::Receiver::borrow);
-        let with_placement = placement.and_then(|placement| with_field(&text, PlacementStatus::FIELD, &*placement));
-        Some(ResponseBody::Status(with_placement.unwrap_or(text)))
+        if let Some(placement) = &self.placement {
+            text = with_field(&text, "placement", &*placement.borrow())?;
+        }
+        if is_visitor {
+            text = with_field(&text, "reached_connections_max", &self.limits.connections_max)?;
+        }
+        Some(ResponseBody::Status(text))
     }
 
     /// Closes a link whose outbox exceeds its limit. Lost messages are retransmitted on the next connection.

@@ -13,7 +13,7 @@ pub(super) async fn get(state: &State) -> Value {
     let cluster = state.cluster().await;
     let charts = &state.console.charts;
     charts.update(state, &cluster).await;
-    let ((health, storage), backups) = tokio::join!(state.health(&cluster), state.backups(&cluster));
+    let (health, backups) = tokio::join!(state.health(&cluster), state.backups(&cluster));
     let records = status::newest(&cluster.servers);
     let server = |line: &ServerLine| {
         let own = line.own.as_ref();
@@ -38,14 +38,14 @@ pub(super) async fn get(state: &State) -> Value {
         "version": star_core::VERSION,
         "health": health,
         "is_transient": health.problems.iter().all(|problem| problem.kind.is_transient()),
-        "is_temporary": cluster.servers.iter().filter_map(|line| line.own.as_ref()).any(|own| own.is_temporary),
+        "is_temporary": cluster.statuses().any(|own| own.is_temporary),
         "plane": cluster.plane,
         "servers": cluster.servers.iter().map(server).collect::<Value>(),
         "stars": cluster.stars,
         "unserved": cluster.stars.iter().map(|star| star.id).filter(|id| !cluster.is_served(*id)).collect::<Value>(),
         "arriving": cluster.arriving.iter().map(ToString::to_string).collect::<Value>(),
-        "storage": storage.lines(),
-        "gateways": storage.gateways.lines(),
+        "storage": cluster.storage.lines(true),
+        "gateways": health.gateways.lines(),
         "backup": (*backups).as_ref().map(Backups::summary),
         "traffic": charts.of_servers(),
         "s3_traffic": state.options.s3_metrics.as_ref().map(|metrics| charts.of_gateway(metrics)),

@@ -8,13 +8,7 @@ use std::{collections::BTreeSet, fs, sync::LazyLock};
 
 use futures_util::future::join_all;
 use rustix::time::{ClockId, clock_gettime};
-use star_core::{
-    config::Config,
-    health::{Assessment, Level, ProblemKind},
-    memory::MemoryUsage,
-    metrics::RequestMetrics,
-    view::Standing,
-};
+use star_core::{config::Config, memory::MemoryUsage, metrics::RequestMetrics, view::Standing};
 
 use self::exposition::Exposition;
 use super::{
@@ -22,9 +16,9 @@ use super::{
     admission::Detail,
     http::{self, Response},
 };
-use crate::status::{
-    self, ClusterStatus,
-    storage::{Storage, split_name},
+use crate::{
+    health::{Assessment, Level, ProblemKind},
+    status::{self, ClusterStatus, storage::split_name},
 };
 
 /// The unit of times in `/proc`, which Linux fixes.
@@ -49,11 +43,11 @@ pub(super) async fn respond(state: &State, detail: Detail) -> Response {
     }
     if !own_servers.is_empty() {
         let cluster = state.cluster().await;
-        let ((health, storage), known_buckets, backups) =
+        let (health, known_buckets, backups) =
             tokio::join!(state.health(&cluster), state.buckets(&cluster), state.backups(&cluster));
         add_cluster(&mut out, &cluster, &health, config);
-        add_problems(&mut out, &cluster, &health, &storage);
-        add_moves(&mut out, &storage.moves);
+        add_problems(&mut out, &cluster, &health);
+        add_moves(&mut out, &cluster.storage.moves);
         if let Some(known) = &*known_buckets {
             buckets::add(&mut out, known, detail);
         }
@@ -72,13 +66,11 @@ pub(super) async fn respond(state: &State, detail: Detail) -> Response {
             out.common.push(("server", name.to_owned()));
             if name == line.name {
                 server::add_shared(&mut out, status, config);
-                server::add_data_disks(&mut out, storage.disks.get(name).map_or(&[], Vec::as_slice));
+                server::add_data_disks(&mut out, cluster.storage.disks.get(name).map_or(&[], Vec::as_slice));
             }
             out.common.push(("writer", writer.to_owned()));
             server::add_write_thread(&mut out, status);
-            if let Some(index) = storage.key_indexes.get(&line.name) {
-                server::add_key_index(&mut out, index);
-            }
+            server::add_key_index(&mut out, &status.storage.key_index);
             if let Some(requests) = requests {
                 add_requests(&mut out, "star", &requests);
             }
@@ -156,7 +148,7 @@ fn add_moves(out: &mut Exposition, moves: &status::moves::Moves) {
 }
 
 /// Adds the problems that alerts need to tell apart.
-fn add_problems(out: &mut Exposition, cluster: &ClusterStatus, health: &Assessment, storage: &Storage) {
+fn add_problems(out: &mut Exposition, cluster: &ClusterStatus, health: &Assessment) {
     let servers: BTreeSet<_> = cluster.servers.iter().map(|line| split_name(&line.name).0).collect();
     for (name, help, kind) in [
         ("star_cluster_server_slow", "Whether writes wait for a server.", ProblemKind::Slow),
@@ -170,7 +162,8 @@ fn add_problems(out: &mut Exposition, cluster: &ClusterStatus, health: &Assessme
             out.add_with(name, help, &[("server", server)], u8::from(named.contains(server)));
         }
     }
-    let is_planned = health.level == Level::Degraded && health.problems.iter().all(|one| storage.is_planned(one));
+    let is_planned =
+        health.level == Level::Degraded && health.problems.iter().all(|one| cluster.storage.is_planned(one));
     let help = "Whether the only problem is that servers in announced maintenance are down.";
     out.add("star_cluster_degraded_by_maintenance", help, u8::from(is_planned));
 }

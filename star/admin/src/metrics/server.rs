@@ -61,6 +61,8 @@ pub(super) fn add_write_thread(out: &mut Exposition, status: &ServerStatus) {
     let led = served().filter(|star| star.leader == status.id).count() as u64;
     let behind = stars.iter().map(|star| star.writes_behind).sum();
     out.add("star_lease_remaining_seconds", "The time left on the lease.", status.lease_ms as f64 / 1e3);
+    let oldest_s = status.oldest_write_ms() as f64 / 1e3;
+    out.add("star_oldest_write_seconds", "For how long the oldest uncommitted write has waited.", oldest_s);
     for (name, help, value) in [
         ("star_leases_lost_total", "Leases that expired or were lost.", counters.leases_lost),
         ("star_takeovers_total", "Completed view changes, one for each star.", counters.takeovers),
@@ -77,6 +79,8 @@ pub(super) fn add_write_thread(out: &mut Exposition, status: &ServerStatus) {
         ("star_store_capacity_bytes", "Memory that the store may use.", store.capacity_bytes),
         ("star_store_full_total", "Times that the store had no space for a value.", counters.no_space),
         ("star_journal_logs_repaired_total", "Damaged logs completed from other servers.", counters.logs_repaired),
+        ("star_replica_differences_total", "Objects found to differ between replicas.", counters.replica_differences),
+        ("star_replicas_repaired_total", "Shards copied again because they differed.", counters.replicas_repaired),
     ] {
         out.add(name, help, value);
     }

@@ -1,9 +1,8 @@
 //! How far servers are that copy stars, in numbers of objects.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use serde::Serialize;
-use star_core::{status::field, storage::StorageStatus};
 
 use super::{ServerLine, StarLine};
 use crate::format;
@@ -27,21 +26,16 @@ pub struct Arrival {
     pub writes_behind: u64,
 }
 
-/// Who is on the way into which stars. `texts` has the JSON of each server's status.
-pub(super) fn arriving(lines: &[ServerLine], stars: &[StarLine], texts: &BTreeMap<String, String>) -> Vec<Arrival> {
+/// Who is on the way into which stars.
+pub(super) fn arriving(lines: &[ServerLine], stars: &[StarLine]) -> Vec<Arrival> {
     if stars.iter().all(|star| star.on_the_way() == 0) {
         return Vec::new();
     }
-    let sources = sources(lines, stars, texts);
-    lines.iter().filter_map(|line| arrival(line, &sources, stars, texts)).collect()
+    let sources = sources(lines, stars);
+    lines.iter().filter_map(|line| arrival(line, &sources, stars)).collect()
 }
 
-fn arrival(
-    line: &ServerLine,
-    sources: &[Source],
-    stars: &[StarLine],
-    texts: &BTreeMap<String, String>,
-) -> Option<Arrival> {
+fn arrival(line: &ServerLine, sources: &[Source], stars: &[StarLine]) -> Option<Arrival> {
     let own = line.own.as_ref()?;
     let (serves, enters) = parts(stars, &line.name);
     if enters.is_empty() {
@@ -49,7 +43,7 @@ fn arrival(
     }
     let all: BTreeSet<u16> = serves.union(&enters).copied().collect();
     let of = wanted(&all, sources);
-    let of_left_stars = of.unwrap_or(0) * left_count(texts, &line.name) as u64 / all.len() as u64;
+    let of_left_stars = of.unwrap_or(0) * own.storage.moved.len() as u64 / all.len() as u64;
     // The store's count survives restarts, and counts an object once however often it is copied. It may include outdated objects.
     let objects = own.store.objects.saturating_sub(of_left_stars).min(of.unwrap_or(u64::MAX));
     let entered = || own.stars.iter().filter(|star| enters.contains(&star.id.0));
@@ -76,12 +70,6 @@ fn parts(stars: &[StarLine], name: &str) -> (BTreeSet<u16>, BTreeSet<u16>) {
     (stars.iter().filter(serves).map(id).collect(), stars.iter().filter(enters).map(id).collect())
 }
 
-/// Returns the number of stars that a server has left, and whose objects are still in its store.
-fn left_count(texts: &BTreeMap<String, String>, name: &str) -> usize {
-    let storage = texts.get(name).and_then(|text| field::<StorageStatus>(text, StorageStatus::FIELD));
-    storage.map_or(0, |storage| storage.moved.len())
-}
-
 /// The store of a server that is on the way into no star.
 struct Source {
     serves: BTreeSet<u16>,
@@ -90,11 +78,11 @@ struct Source {
     objects: u64,
 }
 
-fn sources(lines: &[ServerLine], stars: &[StarLine], texts: &BTreeMap<String, String>) -> Vec<Source> {
+fn sources(lines: &[ServerLine], stars: &[StarLine]) -> Vec<Source> {
     let source = |line: &ServerLine| {
         let (serves, enters) = parts(stars, &line.name);
-        let objects = line.own.as_ref().filter(|_| enters.is_empty() && !serves.is_empty())?.store.objects;
-        Some(Source { star_count: serves.len() + left_count(texts, &line.name), serves, objects })
+        let own = line.own.as_ref().filter(|_| enters.is_empty() && !serves.is_empty())?;
+        Some(Source { star_count: serves.len() + own.storage.moved.len(), serves, objects: own.store.objects })
     };
     lines.iter().filter_map(source).collect()
 }
@@ -160,7 +148,7 @@ mod tests {
     }
 
     fn said(lines: &[ServerLine], stars: &[StarLine]) -> Vec<String> {
-        arriving(lines, stars, &BTreeMap::new()).iter().map(ToString::to_string).collect()
+        arriving(lines, stars).iter().map(ToString::to_string).collect()
     }
 
     #[test]
@@ -197,18 +185,18 @@ mod tests {
 
     #[test]
     fn the_objects_of_stars_that_a_server_has_left_do_not_count() {
-        let left = |name: &str, stars: &[u16]| {
-            let moved: Vec<_> = stars.iter().map(|star| MovedStar::new(StarId(*star), String::new())).collect();
-            (name.to_owned(), serde_json::json!({ "storage": { "moved": moved } }).to_string())
+        let left = |mut line: ServerLine, stars: &[u16]| {
+            let moved = stars.iter().map(|star| MovedStar::new(StarId(*star), String::new())).collect();
+            line.own.as_mut().expect("a status").storage.moved = moved;
+            line
         };
         // Each star has 100 objects, and a has dropped none yet.
         let stars = [star(0, "f", "", ""), star(1, "f", "", ""), star(2, "a", "", "f"), star(3, "a", "", "")];
-        let texts = BTreeMap::from([left("a", &[0, 1])]);
-        let found = arriving(&[server("a", 400), server("f", 250)], &stars, &texts);
+        let found = arriving(&[left(server("a", 400), &[0, 1]), server("f", 250)], &stars);
         assert_eq!((found[0].objects, found[0].of), (250, Some(300)));
 
         let stars = [star(0, "a", "", "f"), star(1, "a", "", "")];
-        let found = arriving(&[server("a", 200), server("f", 130)], &stars, &BTreeMap::from([left("f", &[1])]));
+        let found = arriving(&[server("a", 200), left(server("f", 130), &[1])], &stars);
         assert_eq!((found[0].objects, found[0].of), (30, Some(100)));
     }
 
@@ -223,10 +211,6 @@ mod tests {
     fn where_nobody_serves_the_same_stars_the_number_is_reckoned() {
         let lines = [server("a", 300), server("b", 200), server("f", 70)];
         let stars = [star(0, "a", "", "f"), star(1, "ab", "", ""), star(2, "ab", "", "f"), star(3, "b", "", "")];
-        assert_eq!(
-            arriving(&lines, &stars, &BTreeMap::new())[0].of,
-            Some(166),
-            "500 objects in six places, and two for f"
-        );
+        assert_eq!(arriving(&lines, &stars)[0].of, Some(166), "500 objects in six places, and two for f");
     }
 }

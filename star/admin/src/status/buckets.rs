@@ -48,18 +48,18 @@ impl Buckets {
         Ok(Self { count, listed })
     }
 
-    /// Returns a line for each public bucket, and one for each quota.
-    pub fn lines(&self) -> Vec<String> {
+    /// Returns a line for each public bucket, and one for each quota. Those that are not reached are details.
+    pub fn lines(&self, has_details: bool) -> Vec<String> {
         let public =
             self.listed.iter().filter(|bucket| !bucket.public.is_empty()).map(|Summary { name, public, .. }| {
                 format!("public bucket {name}: anybody may {}", format::printable(&public.join("; ")))
             });
-        let quotas = self.listed.iter().filter_map(quota_line);
+        let quotas = self.listed.iter().filter_map(|bucket| quota_line(bucket, has_details));
         [shortened(public.collect(), "public buckets"), shortened(quotas.collect(), "quotas")].concat()
     }
 }
 
-fn quota_line(bucket: &Summary) -> Option<String> {
+fn quota_line(bucket: &Summary, has_details: bool) -> Option<String> {
     let (quota, usage) = bucket.quota.zip(bucket.usage)?;
     let bytes = match quota.bytes {
         Some(limit) => format!("{} of {}", format::bytes(usage.bytes), format::bytes(limit)),
@@ -72,7 +72,7 @@ fn quota_line(bucket: &Summary) -> Option<String> {
     let is_full = quota.bytes.is_some_and(|limit| usage.bytes >= limit)
         || quota.objects.is_some_and(|limit| usage.objects >= limit);
     let advice = if is_full { ". It is full: delete objects, or raise it with `star s3 quota`" } else { "" };
-    Some(format!("quota of bucket {}: {bytes}, {objects}{advice}", bucket.name))
+    (is_full || has_details).then(|| format!("quota of bucket {}: {bytes}, {objects}{advice}", bucket.name))
 }
 
 fn shortened(mut lines: Vec<String>, kind: &str) -> Vec<String> {

@@ -5,15 +5,16 @@ use std::{collections::BTreeMap, time::Duration};
 use serde::Serialize;
 use star_core::{
     Clock,
-    gateways::{Entry, MISSING_AFTER, STATUS_FIELD},
-    health::{Level, Problem, ProblemKind},
+    gateways::{Entry, MISSING_AFTER},
     planted::is_planted,
     security::EXPIRY_WARNING,
-    status::field,
 };
 
-use super::{ClusterStatus, UP};
-use crate::format;
+use super::{ServerLine, UP};
+use crate::{
+    format,
+    health::{Problem, ProblemKind},
+};
 
 const NOT_READY: &str = "not ready";
 const MISSING: &str = "missing";
@@ -48,10 +49,10 @@ pub struct GatewayLine {
 }
 
 impl Gateways {
-    /// Judges the gateways from the servers' statuses in JSON.
-    pub fn of(cluster: &ClusterStatus, texts: &BTreeMap<String, String>) -> Self {
-        let tables = texts.values().filter_map(|text| field(text, STATUS_FIELD)).collect();
-        Self::judge(tables, cluster.assess().level != Level::Unavailable, Clock.unix_ms() / 1000)
+    /// Judges the gateways from the servers' statuses.
+    pub(crate) fn of(lines: &[ServerLine], is_cluster_available: bool) -> Self {
+        let tables = lines.iter().filter_map(|line| line.own.as_ref()?.gateways.clone()).collect();
+        Self::judge(tables, is_cluster_available, Clock.unix_ms() / 1000)
     }
 
     fn judge(tables: Vec<Vec<Entry>>, is_cluster_available: bool, now_s: u64) -> Self {
@@ -71,7 +72,7 @@ impl Gateways {
     }
 
     /// Returns the problems of the gateways, and advice about their certificates.
-    pub fn problems(&self) -> Vec<Problem> {
+    pub(crate) fn problems(&self) -> Vec<Problem> {
         if is_planted("status-ignores-gateways") {
             return Vec::new();
         }

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 use star_core::memory::MemoryUsage;
 
+use super::ClusterStatus;
 use crate::format;
 
 /// The memory of each server's process, by the server's name.
@@ -12,11 +13,11 @@ use crate::format;
 pub struct Memory(BTreeMap<String, MemoryUsage>);
 
 impl Memory {
-    /// Reads the statuses, which are the result of [`super::status_texts`].
-    pub fn of(texts: &BTreeMap<String, String>) -> Self {
+    /// Collects it from the servers' statuses.
+    pub fn of(cluster: &ClusterStatus) -> Self {
         // Further write threads, such as `a.1`, are in the process of their server.
-        let servers = texts.iter().filter(|(name, _)| !name.contains('.'));
-        Self(servers.filter_map(|(name, text)| Some((name.clone(), MemoryUsage::of_status(text)?))).collect())
+        let servers = cluster.statuses().filter(|own| !own.name.contains('.'));
+        Self(servers.map(|own| (own.name.clone(), own.memory.clone())).collect())
     }
 
     /// Returns one line for each server. It names the parts of the heap that take 1 MiB or more.

@@ -3,16 +3,11 @@
 mod arrivals;
 pub mod buckets;
 mod capacity;
-mod full_stores;
+mod damage;
 pub mod gateways;
-mod health;
-mod judgement;
 pub mod key_index;
 pub mod memory;
 pub mod moves;
-pub mod next_step;
-mod overload;
-mod replicas;
 mod request;
 pub mod security;
 pub mod settings;
@@ -24,27 +19,28 @@ mod tests;
 use std::{collections::BTreeMap, path::Path, time::Duration};
 
 use serde::Serialize;
-use star_control::{ClusterState, ServerRecord, View};
+use star_control::{ClusterState, ServerRecord};
 use star_core::{
-    ServerId,
-    health::{Assessment, Probe, ProblemKind, assess, newest_state},
-    machine,
+    ServerId, machine,
     network::{Cause, NetworkError, is_name},
     security::Credentials,
     status::{Readiness, ServerStatus},
 };
 use tokio::task::JoinSet;
 
-pub use self::judgement::judge;
 pub use self::{
     arrivals::Arrival,
-    health::Health,
-    request::{ask, ask_through, single_client, status_and_text, status_texts},
+    damage::Damage,
+    request::{ask, ask_through, single_client, test_writes},
 };
-use self::{request::client_with_timeouts, storage::split_name};
+use self::{
+    request::client_with_timeouts,
+    storage::{Storage, split_name},
+};
+use crate::health::{Assessment, ProblemKind, judge, newest_state};
 
 /// The cluster in the form of `star status --json`.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Default, Serialize)]
 pub struct ClusterStatus {
     /// Its servers.
     pub servers: Vec<ServerLine>,
@@ -54,6 +50,17 @@ pub struct ClusterStatus {
     pub arriving: Vec<Arrival>,
     /// `None` if no server says anything of it.
     pub plane: Option<PlaneLine>,
+    /// The servers' disks, and what is left to move.
+    pub storage: Box<Storage>,
+    /// The result of [`test_writes`], if the caller has sent them.
+    #[serde(skip)]
+    pub failed_test_writes: BTreeMap<String, String>,
+    /// `star` with the flags that lead to this cluster, if the caller knows them.
+    #[serde(skip)]
+    pub program: Option<String>,
+    /// The directory of `star s3 --single` as a word for a shell, if that is this cluster's.
+    #[serde(skip)]
+    pub single_directory: Option<String>,
 }
 
 /// The control plane, as most servers see it.
@@ -68,14 +75,19 @@ pub struct PlaneLine {
 }
 
 impl ClusterStatus {
-    /// Judges the cluster by these statuses alone. `star status` also knows of full stores and missing replicas.
-    pub fn assess(&self) -> Assessment {
-        assess_lines(&self.servers)
+    /// Returns the statuses of the servers that have responded.
+    pub fn statuses(&self) -> impl Iterator<Item = &ServerStatus> {
+        self.servers.iter().filter_map(|line| line.own.as_ref())
+    }
+
+    /// Returns whether the servers would refuse requests with these credentials, or record them as those of a client without a key.
+    fn needs_key(&self, credentials: &Credentials) -> bool {
+        !credentials.is_present() && self.statuses().any(|own| own.security.is_some())
     }
 
     /// Returns whether a server with a lease serves this star.
     pub fn is_served(&self, star: u16) -> bool {
-        let leased = self.servers.iter().filter_map(|server| server.own.as_ref()).filter(|own| own.lease_ms > 0);
+        let leased = self.statuses().filter(|own| own.lease_ms > 0);
         leased.flat_map(|own| &own.stars).any(|own| own.id.0 == star && own.serving)
     }
 
@@ -145,6 +157,12 @@ pub struct ServerLine {
     /// The kind of reason for which it gave no status.
     #[serde(skip)]
     pub cause: Cause,
+    /// Whether its store file has been removed. Only a process on its machine can detect that.
+    #[serde(skip)]
+    pub has_lost_store: bool,
+    /// The error with which it has exited, and the next step. Only a process on its machine can know that.
+    #[serde(skip)]
+    pub exit_error: Option<String>,
     /// All that it says of itself, if it answered.
     #[serde(skip)]
     pub own: Option<ServerStatus>,
@@ -152,7 +170,7 @@ pub struct ServerLine {
 
 impl ServerLine {
     /// Returns the line of a server that gave no status.
-    fn new(name: String, addr: String, state: &'static str) -> Self {
+    pub fn new(name: String, addr: String, state: &'static str) -> Self {
         Self {
             name,
             addr,
@@ -163,8 +181,53 @@ impl ServerLine {
             note: None,
             error: None,
             cause: Cause::Other,
+            has_lost_store: false,
+            exit_error: None,
             own: None,
         }
+    }
+
+    /// Returns the line of a server that has responded at `addr`.
+    fn of_status(own: ServerStatus, addr: String) -> Self {
+        let state = match own.readiness() {
+            Readiness::Starting { .. } => STARTING,
+            Readiness::NoLease => NO_LEASE,
+            Readiness::Joining { .. } => JOINING,
+            Readiness::Ready { .. } => UP,
+        };
+        let lost_store = lost_store(&own, &addr).map(machine::lost_store);
+        let has_lost_store = lost_store.is_some();
+        let notes = own.plane.iter().filter_map(|plane| plane.note()).chain(lost_store);
+        let note = notes.reduce(|all, next| format!("{all}; {next}"));
+        let line = Self::new(own.name.clone(), addr, state);
+        Self {
+            pid: own.record().map(|record| record.pid),
+            version: Some(own.version.clone()).filter(|version| !version.is_empty()),
+            is_exposed: own.is_open && own.listens_at.is_some_and(|at| !at.ip().is_loopback()),
+            note,
+            has_lost_store,
+            own: Some(own),
+            ..line
+        }
+    }
+
+    /// Returns the line of a server whose status request has failed.
+    fn of_error(name: String, addr: String, error: NetworkError) -> Self {
+        let cause = error.cause();
+        let note = (cause == Cause::DnsTimedOut).then(|| format!("the DNS server does not respond for {addr}"));
+        let (state, error) = match error {
+            NetworkError::Unreachable { cause: Cause::TimedOut | Cause::DnsTimedOut, .. } if is_name(&addr) => {
+                (SILENT, None)
+            }
+            NetworkError::Unreachable { reason, cause: Cause::AwaitsUpgrade, .. } => (WAITING, Some(reason)),
+            NetworkError::TimedOut { .. } => (SILENT, None),
+            NetworkError::Unexpected { reason, .. } => (REFUSED, Some(reason)),
+            NetworkError::Unreachable { reason, .. } | NetworkError::Broken { reason, .. } if cause.is_refusal() => {
+                (REFUSED, Some(reason))
+            }
+            _ => (DOWN, None),
+        };
+        Self { note, error, cause, ..Self::new(name, addr, state) }
     }
 
     /// Returns whether it gave no status, but may well run. With a note, the request has not reached it.
@@ -203,7 +266,7 @@ impl StarLine {
 pub const UP: &str = "up";
 /// A server is loading its journal, and does not answer yet. Only `star status` on its machine detects that.
 pub const LOADING: &str = "loading";
-const SILENT: &str = "no answer";
+pub(crate) const SILENT: &str = "no answer";
 const DEMOTED: &str = "demoted";
 const DOWN: &str = "down";
 const REFUSED: &str = "refused";
@@ -212,21 +275,10 @@ const STARTING: &str = "starting";
 const NO_LEASE: &str = "no lease";
 const JOINING: &str = "joining";
 
-/// One word or two for people and scripts.
-fn state(readiness: Readiness) -> &'static str {
-    match readiness {
-        Readiness::Starting { .. } => STARTING,
-        Readiness::NoLease => NO_LEASE,
-        Readiness::Joining { .. } => JOINING,
-        Readiness::Ready { .. } => UP,
-    }
-}
-
 /// Asks these servers, by name and address, and all others of their cluster. A server whose name is not known goes by
 /// its address until it says its name.
 pub async fn gather_with(known: &[(String, String)], timeout: Duration, credentials: &Credentials) -> ClusterStatus {
-    let mut texts = BTreeMap::new();
-    let mut lines = ask_all(known.to_vec(), timeout, credentials, &mut texts).await;
+    let mut lines = ask_all(known.to_vec(), timeout, credentials).await;
     let state = newest(&lines).cloned();
     lines.iter_mut().for_each(|line| check_address(line, known));
     let is_asked = |record: &&ServerRecord| {
@@ -234,7 +286,7 @@ pub async fn gather_with(known: &[(String, String)], timeout: Duration, credenti
     };
     let others = state.iter().flat_map(ClusterState::present).filter(|record| !is_asked(record));
     let others: BTreeMap<_, _> = others.map(|record| (record.name.clone(), record.addr.clone())).collect();
-    for mut line in ask_all(others.into_iter().collect(), timeout, credentials, &mut texts).await {
+    for mut line in ask_all(others.into_iter().collect(), timeout, credentials).await {
         check_address(&mut line, known);
         // A server that has moved is shown at its registered address, and not at the configured one.
         match lines.iter_mut().find(|known| known.name == line.name && known.own.is_none()) {
@@ -244,17 +296,23 @@ pub async fn gather_with(known: &[(String, String)], timeout: Duration, credenti
     }
     name_silent(&mut lines);
     sort_by_machine(&mut lines);
-    let health = assess_lines(&lines);
-    for problem in health.problems.iter().filter(|problem| problem.kind == ProblemKind::Blocked) {
-        lines.iter_mut().filter(|line| problem.servers.contains(&line.name)).for_each(|line| line.state = SILENT);
+    let stars = stars(&lines);
+    let arriving = arrivals::arriving(&lines, &stars);
+    let storage = Box::new(Storage::of(&lines, &stars));
+    let mut cluster = ClusterStatus { servers: lines, stars, arriving, storage, ..ClusterStatus::default() };
+    let health = judge(&cluster);
+    for line in &mut cluster.servers {
+        let is_named = |kind, name: &str| {
+            health.problems.iter().any(|problem| problem.kind == kind && problem.servers.iter().any(|one| one == name))
+        };
+        if is_named(ProblemKind::Demoted, split_name(&line.name).0) {
+            line.state = DEMOTED;
+        } else if is_named(ProblemKind::Blocked, &line.name) {
+            line.state = SILENT;
+        }
     }
-    for problem in health.problems.iter().filter(|problem| problem.kind == ProblemKind::Demoted) {
-        let is_named = |line: &&mut ServerLine| problem.servers.iter().any(|name| name == split_name(&line.name).0);
-        lines.iter_mut().filter(is_named).for_each(|line| line.state = DEMOTED);
-    }
-    let (stars, plane) = (stars(&lines), plane(&lines, &health));
-    let arriving = arrivals::arriving(&lines, &stars, &texts);
-    ClusterStatus { servers: lines, stars, arriving, plane }
+    cluster.plane = plane(&cluster.servers, &health);
+    cluster
 }
 
 /// Turns the response of another server than the one with this address into the failure of that one.
@@ -273,22 +331,6 @@ fn check_address(line: &mut ServerLine, known: &[(String, String)]) {
     *line = ServerLine { note, ..ServerLine::new(name, line.addr.clone(), SILENT) };
 }
 
-fn assess_lines(lines: &[ServerLine]) -> Assessment {
-    let probes = lines.iter().map(|line| {
-        let mut probe = Probe::new(&line.name, line.own.as_ref());
-        let noted = line.own.as_ref().filter(|_| line.note.is_some());
-        probe.has_lost_store = noted.is_some_and(|own| lost_store(own, &line.addr, line.pid).is_some());
-        probe.is_ready = line.state == UP;
-        probe.is_loading = line.state == LOADING;
-        probe.has_timed_out = line.has_timed_out();
-        probe.refusal = line.error.as_deref();
-        probe.cause = line.cause;
-        probe.wrong_address = line.note.as_deref().filter(|_| line.own.is_none());
-        probe
-    });
-    assess(&probes.collect::<Vec<_>>())
-}
-
 /// What most servers say of the control plane: one that is cut off may take another for its leader.
 fn plane(lines: &[ServerLine], health: &Assessment) -> Option<PlaneLine> {
     let mut votes = BTreeMap::<_, usize>::new();
@@ -301,87 +343,30 @@ fn plane(lines: &[ServerLine], health: &Assessment) -> Option<PlaneLine> {
     Some(PlaneLine { backend: backend.clone(), leader, voters: health.voters.keys().cloned().collect() })
 }
 
-/// Asks all at once; the answers come in the order of `servers`. Adds their JSON to `texts`, by name.
-async fn ask_all(
-    servers: Vec<(String, String)>,
-    timeout: Duration,
-    credentials: &Credentials,
-    texts: &mut BTreeMap<String, String>,
-) -> Vec<ServerLine> {
+/// Asks all at once; the answers come in the order of `servers`.
+async fn ask_all(servers: Vec<(String, String)>, timeout: Duration, credentials: &Credentials) -> Vec<ServerLine> {
     let mut asked = JoinSet::new();
     for (place, (name, addr)) in servers.into_iter().enumerate() {
         // A connection to a name times out first, because its error says whether DNS is the cause.
         let connect_timeout = if is_name(&addr) { timeout.mul_f64(0.9) } else { timeout };
         let client = client_with_timeouts(&addr, connect_timeout, timeout, credentials);
         asked.spawn(async move {
-            let mut json: Option<String> = None;
-            let line = match status_and_text(&client).await {
-                Ok((own, text)) => {
-                    let text: &str = json.insert(text);
-                    let record = own.cluster.as_ref().and_then(|cluster| cluster.server_named(&own.name));
-                    let pid = record.map(|record| record.pid);
-                    let note = note(&own, &addr, pid);
-                    let is_exposed = own.is_open && own.listens_at.is_some_and(|at| !at.ip().is_loopback());
-                    let line = ServerLine::new(own.name.clone(), addr, state(own.readiness_with(text)));
-                    ServerLine {
-                        pid,
-                        version: Some(own.version.clone()).filter(|version| !version.is_empty()),
-                        is_exposed,
-                        note,
-                        own: Some(own),
-                        ..line
-                    }
-                }
-                Err(error) => {
-                    let cause = error.cause();
-                    let note =
-                        (cause == Cause::DnsTimedOut).then(|| format!("the DNS server does not respond for {addr}"));
-                    let (state, error) = match error {
-                        NetworkError::Unreachable { cause: Cause::TimedOut | Cause::DnsTimedOut, .. }
-                            if is_name(&addr) =>
-                        {
-                            (SILENT, None)
-                        }
-                        NetworkError::Unreachable { reason, cause: Cause::AwaitsUpgrade, .. } => {
-                            (WAITING, Some(reason))
-                        }
-                        NetworkError::TimedOut { .. } => (SILENT, None),
-                        NetworkError::Unexpected { reason, .. } => (REFUSED, Some(reason)),
-                        NetworkError::Unreachable { reason, .. } | NetworkError::Broken { reason, .. }
-                            if cause.is_refusal() =>
-                        {
-                            (REFUSED, Some(reason))
-                        }
-                        _ => (DOWN, None),
-                    };
-                    ServerLine { note, error, cause, ..ServerLine::new(name, addr, state) }
-                }
-            };
-            (place, line, json)
+            match ask_through(&client).await {
+                Ok(own) => (place, ServerLine::of_status(own, addr)),
+                Err(error) => (place, ServerLine::of_error(name, addr, error)),
+            }
         });
     }
     let mut answers = asked.join_all().await;
-    answers.sort_by_key(|(place, ..)| *place);
-    let mut lines = Vec::new();
-    for (_, line, json) in answers {
-        texts.extend(json.map(|json| (line.name.clone(), json)));
-        lines.push(line);
-    }
-    lines
-}
-
-/// What is wrong with a server, if anything is, and what to do.
-fn note(own: &ServerStatus, addr: &str, pid: Option<u32>) -> Option<String> {
-    let lost = lost_store(own, addr, pid).map(machine::lost_store);
-    let notes: Vec<String> = own.plane.iter().filter_map(|plane| plane.note()).chain(lost).collect();
-    (!notes.is_empty()).then(|| notes.join("; "))
+    answers.sort_by_key(|(place, _)| *place);
+    answers.into_iter().map(|(_, line)| line).collect()
 }
 
 /// Returns the path of a server's store file if that has been removed.
-fn lost_store<'a>(own: &'a ServerStatus, addr: &str, pid: Option<u32>) -> Option<&'a Path> {
+fn lost_store<'a>(own: &'a ServerStatus, addr: &str) -> Option<&'a Path> {
     let store = Path::new(own.store_path()?);
     // A remote server's pid may also be that of a local server, as in containers.
-    (machine::has_lost(pid?, store) && machine::is_local(addr)).then_some(store)
+    (machine::has_lost(own.record()?.pid, store) && machine::is_local(addr)).then_some(store)
 }
 
 /// Returns the most recent cluster state that any server reports.
@@ -417,40 +402,24 @@ fn sort_by_machine(lines: &mut [ServerLine]) {
     lines.sort_by_cached_key(|line| place(&line.name));
 }
 
-/// The newest view of each star that any server knows.
-fn newest_views(lines: &[ServerLine]) -> impl Iterator<Item = (&ClusterState, &View)> {
-    let mut newest: BTreeMap<u16, (&ClusterState, &View)> = BTreeMap::new();
-    for cluster in states(lines) {
-        for view in &cluster.stars {
-            let known = newest.entry(view.star.0).or_insert((cluster, view));
-            if view.epoch > known.1.epoch {
-                *known = (cluster, view);
-            }
-        }
-    }
-    newest.into_values()
-}
-
 fn stars(lines: &[ServerLine]) -> Vec<StarLine> {
-    newest_views(lines)
-        .map(|(cluster, view)| {
-            let name = |id: &ServerId| cluster.server(*id).map_or_else(|| id.to_string(), |server| server.name.clone());
-            let names = |ids: &[ServerId]| {
-                let mut names: Vec<String> = ids.iter().map(name).collect();
-                names.sort();
-                names
-            };
-            StarLine {
-                id: view.star.0,
-                epoch: view.epoch.0,
-                leader: (!view.members.is_empty()).then(|| name(&view.leader)),
-                members: names(&view.members),
-                joining: names(&view.joining),
-                leaving: names(&view.leaving),
-                learners: names(&view.learners),
-            }
-        })
-        .collect()
+    let Some(state) = newest(lines) else { return Vec::new() };
+    let name = |id: &ServerId| state.server(*id).map_or_else(|| id.to_string(), |server| server.name.clone());
+    let names = |ids: &[ServerId]| {
+        let mut names: Vec<String> = ids.iter().map(name).collect();
+        names.sort();
+        names
+    };
+    let lines = state.stars.iter().map(|view| StarLine {
+        id: view.star.0,
+        epoch: view.epoch.0,
+        leader: (!view.members.is_empty()).then(|| name(&view.leader)),
+        members: names(&view.members),
+        joining: names(&view.joining),
+        leaving: names(&view.leaving),
+        learners: names(&view.learners),
+    });
+    lines.collect()
 }
 
 /// Returns the shards that a server leads, as text: `0 2 4-7`.

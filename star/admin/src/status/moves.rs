@@ -13,19 +13,21 @@ use star_control::{
 };
 use star_core::{
     ServerId, StarId,
-    health::{Problem, ProblemKind},
-    status::field,
-    storage::{DiskState, DiskStatus, PlacementStatus, StorageStatus},
+    status::ServerStatus,
+    storage::{DiskState, DiskStatus, PlacementStatus},
 };
 
 use super::{
-    ClusterStatus,
+    ServerLine,
     storage::{DRAIN_FREE_BYTES_MIN, active_free_bytes, star_list},
 };
-use crate::format;
+use crate::{
+    format,
+    health::{Problem, ProblemKind},
+};
 
 /// The field `storage.moves` of `star status --json`.
-#[derive(Debug, Default, Serialize)]
+#[derive(Clone, Debug, Default, Serialize)]
 pub struct Moves {
     /// The copies of stars that are in flight or will follow.
     pub copies: usize,
@@ -38,7 +40,7 @@ pub struct Moves {
 }
 
 /// The stars that a server should get, and has no space for.
-#[derive(Debug, Serialize)]
+#[derive(Clone, Debug, Serialize)]
 pub struct WaitingMoves {
     /// The write thread.
     pub server: String,
@@ -58,17 +60,15 @@ pub struct WaitingMoves {
 }
 
 impl Moves {
-    /// Predicts the moves from `state` on. `texts` is the result of [`super::status_texts`].
-    pub fn of(state: &ClusterState, cluster: &ClusterStatus, texts: &BTreeMap<String, String>) -> Self {
-        let mut placements = BTreeMap::<ServerId, PlacementStatus>::new();
-        let mut alive = BTreeSet::new();
-        for line in cluster.servers.iter().filter(|line| line.own.as_ref().is_some_and(|own| own.lease_ms > 0)) {
-            let Some(server) = state.server_named(&line.name).filter(|server| !server.is_witness()) else { continue };
-            alive.insert(server.id);
-            let placement: Option<PlacementStatus> =
-                texts.get(&line.name).and_then(|text| field(text, PlacementStatus::FIELD));
-            placements.extend(placement.map(|placement| (server.id, placement)));
-        }
+    /// Predicts the moves from `state` on.
+    pub fn of(state: &ClusterState, lines: &[ServerLine]) -> Self {
+        let leased = lines.iter().filter_map(|line| line.own.as_ref()).filter(|own| own.lease_ms > 0);
+        let statuses: BTreeMap<ServerId, &ServerStatus> = leased
+            .filter_map(|own| Some((state.server_named(&own.name).filter(|server| !server.is_witness())?.id, own)))
+            .collect();
+        let placements: BTreeMap<ServerId, &PlacementStatus> =
+            statuses.iter().map(|(id, own)| (*id, &*own.placement)).collect();
+        let alive: BTreeSet<ServerId> = statuses.keys().copied().collect();
         let name = |id: ServerId| state.names(std::iter::once(id));
         let spaces = placements.iter().filter_map(|(id, own)| Some((name(*id), own.space.clone()?))).collect();
         let replicas = placements.values().map(|own| own.replicas).max().filter(|replicas| *replicas > 0);
@@ -89,7 +89,7 @@ impl Moves {
                     bytes: 0,
                     lacks,
                     draining: BTreeSet::new(),
-                    log_disk: texts.get(&name(one.receiver)).and_then(|text| limiting_log_disk(text)),
+                    log_disk: statuses.get(&one.receiver).copied().and_then(limiting_log_disk),
                     is_repair: false,
                 });
                 group.stars.push(one.star);
@@ -114,7 +114,7 @@ impl Moves {
     }
 
     /// Returns the problem of stars that lack a replica, because it fits on no server.
-    pub(super) fn missing_replicas(&self) -> Option<Problem> {
+    pub(crate) fn missing_replicas(&self) -> Option<Problem> {
         let waiting = self.waiting.iter().find(|waiting| waiting.is_repair)?;
         let cause = format!("some stars have too few replicas, and {} has no space for them", waiting.server);
         Some(Problem::new(ProblemKind::FewReplicas, &[&waiting.server], cause, waiting.advice()))
@@ -141,12 +141,11 @@ fn rounded(seconds: u64) -> Duration {
 }
 
 /// Returns the disk of a server's journal and the free bytes of its data disks, if the former is nearly full.
-fn limiting_log_disk(text: &str) -> Option<(DiskStatus, u64)> {
-    let space = field::<PlacementStatus>(text, PlacementStatus::FIELD)?.space?;
-    let disks = field::<StorageStatus>(text, StorageStatus::FIELD)?.disks;
-    let for_values = active_free_bytes(&disks);
-    let log = disks.into_iter().find(|disk| disk.state == DiskState::LogOnly)?;
-    (log.free_bytes < for_values && space.free.bytes < space.headroom.bytes).then_some((log, for_values))
+fn limiting_log_disk(own: &ServerStatus) -> Option<(DiskStatus, u64)> {
+    let space = own.placement.space.as_ref()?;
+    let for_values = active_free_bytes(&own.storage.disks);
+    let log = own.storage.disks.iter().find(|disk| disk.state == DiskState::LogOnly)?;
+    (log.free_bytes < for_values && space.free.bytes < space.headroom.bytes).then(|| (log.clone(), for_values))
 }
 
 fn draining_machine(state: &ClusterState, id: ServerId) -> Option<String> {
@@ -157,7 +156,7 @@ fn draining_machine(state: &ClusterState, id: ServerId) -> Option<String> {
 /// Returns the sizes and absences by which the servers plan.
 fn planner_input(
     state: &ClusterState,
-    placements: &BTreeMap<ServerId, PlacementStatus>,
+    placements: &BTreeMap<ServerId, &PlacementStatus>,
     alive: &BTreeSet<ServerId>,
 ) -> Placement {
     let mut input = Placement::default();
@@ -176,7 +175,7 @@ fn planner_input(
 
 impl WaitingMoves {
     /// Returns what the operator can do.
-    pub(super) fn advice(&self) -> String {
+    pub(crate) fn advice(&self) -> String {
         let server = &self.server;
         let remedy = match self.lacks {
             Shortage::Disk => match &self.log_disk {

@@ -1,16 +1,17 @@
-//! Requests the status of single servers.
+//! The requests of the status to single servers.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use futures_util::future::join_all;
 use star_core::{
-    message::{RequestBody, Response, ResponseBody},
+    ErrorCode, StarId,
+    message::{ObjectRequest, RequestBody, Response, ResponseBody},
     network::{Cause, ClientOptions, NetworkError, TcpClient},
     security::Credentials,
     status::ServerStatus,
 };
 
-use super::ClusterStatus;
+use super::{ClusterStatus, StarLine};
 
 /// Asks one server for its status.
 pub async fn ask(addr: &str, timeout: Duration) -> Result<ServerStatus, NetworkError> {
@@ -37,16 +38,10 @@ pub(super) fn client_with_timeouts(
 
 /// Asks the server of this client for its status.
 pub async fn ask_through(client: &TcpClient) -> Result<ServerStatus, NetworkError> {
-    Ok(status_and_text(client).await?.0)
-}
-
-/// Requests a server's status, and returns it with its JSON, which has further fields.
-pub async fn status_and_text(client: &TcpClient) -> Result<(ServerStatus, String), NetworkError> {
     let unexpected = |reason: String| NetworkError::Unexpected { addr: client.addr().to_owned(), reason };
     match client.call(&RequestBody::Status.into()).await? {
         Response { body: ResponseBody::Status(text), .. } => {
-            let status = serde_json::from_str(&text).map_err(|error| unexpected(error.to_string()))?;
-            Ok((status, text))
+            serde_json::from_str(&text).map_err(|error| unexpected(error.to_string()))
         }
         Response { body: ResponseBody::Error(failure), .. } => Err(match failure.cause() {
             Cause::Other => unexpected(failure.message),
@@ -61,16 +56,43 @@ pub async fn status_and_text(client: &TcpClient) -> Result<(ServerStatus, String
     }
 }
 
-/// Asks the servers that have responded again, and returns the JSON of their statuses by name.
-pub async fn status_texts(
+/// Has each server commit a write that changes nothing, once for each leader and set of members. Returns how those of a server failed.
+///
+/// It sends none while views change or a member has failed, because other problems then say more.
+pub async fn test_writes(
     cluster: &ClusterStatus,
     timeout: Duration,
     credentials: &Credentials,
 ) -> BTreeMap<String, String> {
-    let answers = cluster.servers.iter().filter(|server| server.version.is_some()).map(async |server| {
-        let response = single_client(&server.addr, timeout, credentials).call(&RequestBody::Status.into()).await;
-        let ResponseBody::Status(text) = response.ok()?.body else { return None };
-        Some((server.name.clone(), text))
-    });
-    join_all(answers).await.into_iter().flatten().collect()
+    let has_lease = |name: &String| cluster.statuses().any(|own| own.name == *name && own.lease_ms > 0);
+    let is_steady =
+        |star: &StarLine| star.leader.is_some() && star.on_the_way() == 0 && star.members.iter().all(has_lease);
+    if !cluster.stars.iter().all(is_steady) || cluster.needs_key(credentials) {
+        return BTreeMap::new();
+    }
+    let groups: BTreeMap<_, _> = cluster.stars.iter().map(|star| ((&star.leader, &star.members), star)).collect();
+    let mut writes = Vec::new();
+    for line in &cluster.servers {
+        let client = single_client(&line.addr, timeout, credentials);
+        for star in groups.values().filter(|star| star.members.contains(&line.name)) {
+            let write = test_write(client.clone(), StarId(star.id), timeout);
+            writes.push(async move { write.await.map(|failure| (line.name.clone(), failure)) });
+        }
+    }
+    join_all(writes).await.into_iter().flatten().collect()
+}
+
+/// Returns how a test write has failed. A view change or a server's stop is no evidence, and the next status shows either.
+async fn test_write(client: TcpClient, star: StarId, timeout: Duration) -> Option<String> {
+    match client.call(&ObjectRequest::TestWrite { star }.into()).await {
+        Ok(Response { body: ResponseBody::Error(failure), .. }) => {
+            let is_view_change = matches!(
+                failure.code,
+                ErrorCode::NotServing | ErrorCode::NoLease | ErrorCode::Unfinished | ErrorCode::Stopping
+            );
+            (!is_view_change).then(|| format!("was refused ({failure})"))
+        }
+        Err(NetworkError::TimedOut { .. }) => Some(format!("has not committed within {timeout:?}")),
+        _ => None,
+    }
 }

@@ -8,12 +8,14 @@ use std::{
 use serde::Serialize;
 use star_core::{
     Clock,
-    health::{Problem, ProblemKind},
     security::{EXPIRY_WARNING, SecurityStatus},
 };
 
 use super::ServerLine;
-use crate::format;
+use crate::{
+    format,
+    health::{Problem, ProblemKind},
+};
 
 /// The most addresses in one sentence.
 const ADDRESSES_MAX: usize = 20;
@@ -36,7 +38,7 @@ fn machines(lines: &[ServerLine]) -> impl Iterator<Item = (&str, Option<&Securit
 }
 
 /// Returns advice for each server whose certificate expires soon.
-pub(super) fn expiring_certificates(lines: &[ServerLine]) -> impl Iterator<Item = Problem> {
+pub(crate) fn expiring_certificates(lines: &[ServerLine]) -> impl Iterator<Item = Problem> {
     let soon = 1..Clock.unix_ms() / 1000 + EXPIRY_WARNING.as_secs();
     machines(lines).filter_map(move |(name, status)| {
         let expires_s = Some(status?.certificate_expires_s).filter(|expires_s| soon.contains(expires_s))?;

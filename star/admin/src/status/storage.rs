@@ -10,21 +10,20 @@ use star_control::{placement::unix_time, settings::Setting};
 use star_core::{
     StarId,
     damage::JournalFindings,
-    health::{Assessment, Detail, Level, Problem, ProblemKind},
-    status::field,
     storage::{DiskState, DiskStatus, KeyIndexStatus, MovedStar, PlacementStatus, SettingsStatus, StorageStatus, Wait},
 };
 
 use super::{
-    ClusterStatus,
+    ServerLine, StarLine,
     capacity::{Capacity, Machine},
-    full_stores,
-    gateways::Gateways,
+    key_index,
     moves::Moves,
-    newest, overload,
-    replicas::Replicas,
+    newest,
 };
-use crate::format;
+use crate::{
+    format,
+    health::{Problem, ProblemKind},
+};
 
 /// A longer list of stars is given as a count.
 const LISTED_STARS_MAX: usize = 8;
@@ -40,7 +39,7 @@ pub const NO_COPY_RISK: &str =
     "a star may have only one copy: if that server fails, the star stops, and if its disk fails, objects are lost";
 
 /// The field `storage` of `star status --json`.
-#[derive(Debug, Default, Serialize)]
+#[derive(Clone, Debug, Default, Serialize)]
 pub struct Storage {
     /// `None` unless every server that holds a star has reported its disks.
     capacity: Option<Capacity>,
@@ -56,73 +55,53 @@ pub struct Storage {
     moved: BTreeMap<String, Vec<MovedStar>>,
     /// By the names of the write threads.
     pub key_indexes: BTreeMap<String, KeyIndexStatus>,
-    /// By the names of the write threads.
+    /// By the names of the write threads: what to do about the copies from before a repair.
     #[serde(skip)]
-    pub(super) findings: BTreeMap<String, JournalFindings>,
+    pub(crate) archive_advice: BTreeMap<String, String>,
     /// The latest settings of the cluster that any server has read.
     #[serde(skip)]
     pub settings: Option<SettingsStatus>,
-    /// The S3 gateways, which the same statuses list.
-    #[serde(skip)]
-    pub gateways: Gateways,
-    /// The problems and the advice that need no other cause to be ruled out.
-    #[serde(skip)]
-    problems: Vec<Problem>,
-    /// Most other problems cause this one too, so it is reported only if there is none.
-    #[serde(skip)]
-    missing_replicas: Option<Problem>,
 }
 
 impl Storage {
-    /// Combines the statuses, which are the result of [`super::status_texts`].
-    pub fn of(cluster: &ClusterStatus, texts: &BTreeMap<String, String>) -> Self {
-        let mut storage = Self { problems: full_stores::find(cluster, texts), ..Self::default() };
+    /// Combines the servers' statuses.
+    pub(super) fn of(lines: &[ServerLine], stars: &[StarLine]) -> Self {
+        let mut storage = Self::default();
         let mut machines = BTreeMap::<&str, Machine>::new();
-        let mut waits = BTreeMap::<String, Wait>::new();
+        let mut waits = BTreeMap::<&str, &Wait>::new();
         let mut replicas = 0;
-        let all: Vec<StorageStatus> =
-            texts.values().map(|text| field(text, StorageStatus::FIELD).unwrap_or_default()).collect();
-        for ((name, text), mut own) in texts.iter().zip(all.iter().cloned()) {
-            own.journals = sharing_journals(&own, &all);
-            let placement: PlacementStatus = field(text, PlacementStatus::FIELD).unwrap_or_default();
+        let all: BTreeMap<_, _> = lines.iter().filter_map(|line| Some((&line.name, line.own.as_ref()?))).collect();
+        for (name, status) in all {
+            let (own, placement) = (&status.storage, &status.placement);
             replicas = replicas.max(placement.replicas);
-            add_space(machines.entry(split_name(name).0).or_default(), &own, &placement);
+            add_space(machines.entry(split_name(name).0).or_default(), own, placement, sharing_journals(own, lines));
             storage.disks_of_threads.insert(name.clone(), own.disks.clone());
-            storage.add_disks(split_name(name).0, own.disks);
-            storage.key_indexes.insert(name.clone(), own.key_index);
-            storage.findings.insert(name.clone(), own.findings);
+            storage.add_disks(split_name(name).0, own.disks.clone());
+            storage.key_indexes.insert(name.clone(), own.key_index.clone());
+            storage.archive_advice.extend(archive_advice(&own.findings).map(|advice| (name.clone(), advice)));
             if !own.moved.is_empty() {
-                storage.moved.insert(name.clone(), own.moved);
+                storage.moved.insert(name.clone(), own.moved.clone());
             }
-            let known = storage.settings.take().into_iter().chain(placement.settings);
+            let known = storage.settings.take().into_iter().chain(placement.settings.clone());
             storage.settings = known.max_by_key(|settings| settings.generation);
             // The server whose time ends first starts the copy.
-            for wait in placement.waits {
-                if waits.get(&wait.server).is_none_or(|known| rank(known) > rank(&wait)) {
-                    waits.insert(wait.server.clone(), wait);
+            for wait in &placement.waits {
+                if waits.get(wait.server.as_str()).is_none_or(|known| rank(known) > rank(wait)) {
+                    waits.insert(&wait.server, wait);
                 }
             }
         }
-        storage.gateways = Gateways::of(cluster, texts);
-        storage.waits = waits.into_values().collect();
-        storage.moves = newest(&cluster.servers).map_or_default(|state| Moves::of(state, cluster, texts));
-        storage.problems.extend(overload::find(texts));
-        storage.problems.extend(missing_reports(cluster, texts));
-        storage.problems.extend(storage.moves.missing_replicas());
-        storage.problems.extend(storage.waits.iter().filter_map(maintenance_advice));
-        let wanted = newest(&cluster.servers).zip(storage.settings.as_ref());
-        if let Some(wanted) = wanted.and_then(|(state, settings)| Replicas::of(state, settings)) {
-            storage.problems.extend(wanted.few_servers());
-            storage.missing_replicas = wanted.missing();
-        }
-        for star in &cluster.stars {
+        let state = newest(lines);
+        storage.waits = waits.into_values().cloned().collect();
+        storage.moves = state.map_or_default(|state| Moves::of(state, lines));
+        for star in stars {
             let staying = star.members.iter().filter(|name| !star.leaving.contains(name));
             for machine in staying.map(|name| split_name(name).0).collect::<BTreeSet<_>>() {
                 machines.entry(machine).or_default().stars += 1;
             }
         }
         let is_active = |name: &str| {
-            newest(&cluster.servers)
+            state
                 .and_then(|state| state.server_named(name))
                 .is_some_and(|one| one.standing.is_active() && !one.is_witness())
         };
@@ -134,7 +113,7 @@ impl Storage {
             let of_cluster =
                 storage.settings.as_ref().and_then(|settings| settings.values.get(Setting::Replicas.key()));
             let replicas = of_cluster.map_or(replicas, |replicas| *replicas as usize);
-            storage.capacity = Capacity::of(&machines, cluster.stars.len() as u64, replicas);
+            storage.capacity = Capacity::of(&machines, stars.len() as u64, replicas);
         }
         storage
     }
@@ -158,69 +137,46 @@ impl Storage {
         }
     }
 
-    /// Returns whether an operator has announced maintenance of this server, and it has not ended.
-    fn is_in_maintenance(&self, server: &str) -> bool {
-        self.waits.iter().any(|wait| wait.server == server && maintenance_left(wait).is_some())
-    }
-
     /// Returns whether a problem is only the absence of servers in maintenance.
     pub(crate) fn is_planned(&self, problem: &Problem) -> bool {
-        problem.kind == ProblemKind::Down && problem.servers.iter().all(|name| self.is_in_maintenance(name))
+        let is_announced =
+            |name: &String| self.waits.iter().any(|wait| wait.server == *name && wait.maintenance_ms > 0);
+        problem.kind == ProblemKind::Down && problem.servers.iter().all(is_announced)
     }
 
-    /// Adds full stores, missing replicas and announced maintenance. Replaces the advice for problems whose cause is a data disk, or
-    /// that maintenance.
-    pub fn improve_advice(&self, health: &mut Assessment) {
-        for problem in &self.problems {
-            health.add(problem.clone());
-        }
-        if let Some(problem) = self.missing_replicas.as_ref().filter(|_| health.level == Level::Ok) {
-            health.add(problem.clone());
-        }
-        let is_degraded = health.level == Level::Degraded;
-        health.replace_advice(|problem| match problem.kind {
-            ProblemKind::Down if is_degraded && self.is_planned(problem) => {
-                Some("that is planned maintenance".to_owned())
-            }
-            ProblemKind::Disk => {
-                let name = problem.servers.first()?;
-                let lacks_space = matches!(problem.detail, Some(Detail::LowDiskSpace | Detail::FullMember));
-                let action = disk_advice(self.disks.get(split_name(name).0)?, lacks_space);
-                let archives = self.archive_advice(name).filter(|_| lacks_space);
-                archives
-                    .map(|first| format!("{first}. Then: {}", action.as_ref().unwrap_or(&problem.action)))
-                    .or(action)
-            }
-            ProblemKind::Joining if self.moves.copies == 0 => {
-                let waiting = self.moves.waiting.iter().find(|waiting| problem.servers.contains(&waiting.server));
-                waiting.map(|waiting| format!("they do not fit: {}", waiting.advice()))
-            }
-            _ => None,
-        });
+    /// Returns advice for each server whose announced maintenance has not ended.
+    pub(crate) fn maintenance_advice(&self) -> impl Iterator<Item = Problem> {
+        self.waits.iter().filter(|wait| wait.maintenance_ms > 0).map(
+            |Wait { server, maintenance_ms, no_copy, .. }| {
+                let until = deadline(Duration::from_millis(*maintenance_ms));
+                let action = format!("`star server maintenance {server} --end` ends it{}", no_copy_risk(*no_copy));
+                Problem::new(
+                    ProblemKind::Maintenance,
+                    &[server],
+                    format!("{server} is in maintenance until {until}"),
+                    action,
+                )
+            },
+        )
     }
 
-    /// Names the copies from before a repair that take space on a nearly full disk.
-    fn archive_advice(&self, name: &str) -> Option<String> {
-        let archives = self.findings.get(name)?.archives.iter();
-        let archives: Vec<String> =
-            archives.map(|(path, bytes)| format!("{path} (up to {})", format::bytes(*bytes))).collect();
-        (!archives.is_empty()).then(|| {
-            format!(
-                "first move {} to another disk, because such a copy from before a repair also holds the space of deleted objects",
-                archives.join(" and ")
-            )
-        })
+    /// Returns what to do about a problem of a write thread's disks, if its data disks or old copies are the cause. `action` is the
+    /// usual advice.
+    pub(crate) fn disk_advice(&self, name: &str, lacks_space: bool, action: &str) -> Option<String> {
+        let better = data_disk_advice(self.disks.get(split_name(name).0)?, lacks_space);
+        let archives = self.archive_advice.get(name).filter(|_| lacks_space);
+        archives.map(|first| format!("{first}. Then: {}", better.as_deref().unwrap_or(action))).or(better)
     }
 
-    /// Returns the sentences for `star status` and the console.
-    pub fn lines(&self) -> Vec<String> {
-        let mut lines: Vec<String> = self.capacity.iter().map(Capacity::sentence).collect();
+    /// Returns the sentences for `star status` and the console. Without `has_details`, only those that warn or show progress.
+    pub fn lines(&self, has_details: bool) -> Vec<String> {
+        let mut lines: Vec<String> = self.capacity.iter().filter(|_| has_details).map(Capacity::sentence).collect();
         lines.extend(self.capacity.iter().filter_map(Capacity::few_stars_sentence));
         lines.extend(self.settings.iter().flat_map(super::settings::lines));
         lines.extend(self.waits.iter().filter(|wait| !wait.stars.is_empty()).map(wait_line));
         lines.extend(self.moves.progress().into_iter().chain(self.moves.waiting.iter().map(ToString::to_string)));
         for (name, disks) in &self.disks {
-            lines.extend(self.archive_advice(name).map(|advice| format!("{name}: to free space, {advice}")));
+            lines.extend(self.archive_advice.get(name).map(|advice| format!("{name}: to free space, {advice}")));
             lines.extend(space_line(name, disks));
             let draining = disks.iter().filter(|disk| disk.state == DiskState::Draining);
             lines.extend(draining.map(|disk| {
@@ -232,7 +188,9 @@ impl Storage {
             }));
         }
         for (name, index) in self.key_indexes.iter().filter(|(_, index)| !index.stars.is_empty()) {
-            lines.extend(super::key_index::lines(name, index));
+            if has_details || index.compaction.as_ref().is_some_and(|compaction| !compaction.error.is_empty()) {
+                lines.extend(key_index::lines(name, index));
+            }
             if !index.damaged_stars.is_empty() {
                 lines.push(format!("{name}: the key index of {} is damaged", star_list(&index.damaged_stars)));
             }
@@ -248,8 +206,19 @@ impl Storage {
     }
 }
 
-/// Returns what to do about a problem of a server's disks, if its data disks are the cause.
-fn disk_advice(disks: &[DiskStatus], lacks_space: bool) -> Option<String> {
+/// Names the copies from before a repair that take space on a nearly full disk.
+fn archive_advice(findings: &JournalFindings) -> Option<String> {
+    let archives: Vec<String> =
+        findings.archives.iter().map(|(path, bytes)| format!("{path} (up to {})", format::bytes(*bytes))).collect();
+    (!archives.is_empty()).then(|| {
+        format!(
+            "first move {} to another disk, because such a copy from before a repair also holds the space of deleted objects",
+            archives.join(" and ")
+        )
+    })
+}
+
+fn data_disk_advice(disks: &[DiskStatus], lacks_space: bool) -> Option<String> {
     if let Some(DiskStatus { directory, .. }) = disks.iter().find(|disk| disk.state == DiskState::Failed) {
         return Some(format!(
             "its disk {directory} has failed: if that is intact, mount it and restart the server. If it has a new path, first run \
@@ -271,10 +240,11 @@ fn full_data_disks_advice(free_bytes: u64) -> String {
 }
 
 /// Returns among how many journals a write thread's space is divided. Servers on one machine may have data disks of their own.
-fn sharing_journals(own: &StorageStatus, all: &[StorageStatus]) -> u64 {
+fn sharing_journals(own: &StorageStatus, lines: &[ServerLine]) -> u64 {
+    let all = lines.iter().filter_map(|line| line.own.as_ref()).map(|other| &other.storage);
     let data_disk = own.disks.iter().find(|disk| !disk.has_log && disk.state == DiskState::Active);
-    let users = data_disk
-        .map(|disk| all.iter().filter(|other| other.disks.iter().any(|one| one.directory == disk.directory)).count());
+    let users =
+        data_disk.map(|disk| all.filter(|other| other.disks.iter().any(|one| one.directory == disk.directory)).count());
     own.journals.min(users.map_or(u64::MAX, |count| count as u64)).max(1)
 }
 
@@ -300,9 +270,9 @@ fn rank(wait: &Wait) -> (bool, u64) {
     (wait.stars.is_empty(), wait.remaining_ms)
 }
 
-/// Adds a write thread's share of its disks.
-fn add_space(machine: &mut Machine, own: &StorageStatus, placement: &PlacementStatus) {
-    let [capacity_bytes, free_bytes] = [own.capacity_bytes, own.free_bytes].map(|bytes| bytes / own.journals);
+/// Adds a write thread's share of its disks, which so many `journals` use.
+fn add_space(machine: &mut Machine, own: &StorageStatus, placement: &PlacementStatus, journals: u64) {
+    let [capacity_bytes, free_bytes] = [own.capacity_bytes, own.free_bytes].map(|bytes| bytes / journals);
     if placement.configured_bytes == 0 {
         machine.capacity_bytes += capacity_bytes;
         machine.free_bytes += free_bytes;
@@ -319,19 +289,6 @@ pub fn deadline(remaining: Duration) -> String {
     format!("{end} (in {})", format::uptime(remaining))
 }
 
-/// Returns what is left of a server's announced maintenance.
-fn maintenance_left(wait: &Wait) -> Option<Duration> {
-    let of_older_release = if wait.is_maintenance { wait.remaining_ms } else { 0 };
-    [wait.maintenance_ms, of_older_release].into_iter().find(|left_ms| *left_ms > 0).map(Duration::from_millis)
-}
-
-fn maintenance_advice(wait: &Wait) -> Option<Problem> {
-    let server = &wait.server;
-    let cause = format!("{server} is in maintenance until {}", deadline(maintenance_left(wait)?));
-    let action = format!("`star server maintenance {server} --end` ends it{}", no_copy_risk(wait.no_copy));
-    Some(Problem::new(ProblemKind::Maintenance, &[server], cause, action))
-}
-
 fn no_copy_risk(no_copy: bool) -> String {
     if no_copy { format!(". With --no-copy, {NO_COPY_RISK}") } else { String::new() }
 }
@@ -346,22 +303,10 @@ fn wait_line(Wait { server, stars, remaining_ms, is_maintenance, no_copy, .. }: 
     )
 }
 
-pub(super) fn star_list(stars: &[StarId]) -> String {
+pub(crate) fn star_list(stars: &[StarId]) -> String {
     match stars {
         [star] => format!("star {star}"),
         _ if stars.len() > LISTED_STARS_MAX => format!("{} stars", stars.len()),
         _ => format!("stars {}", stars.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ")),
     }
-}
-
-/// Returns a problem for each server that has answered only the first request. Without its report, a fault may go unnoticed.
-fn missing_reports(cluster: &ClusterStatus, texts: &BTreeMap<String, String>) -> Vec<Problem> {
-    let lines = cluster.servers.iter().filter(|line| line.version.is_some() && !texts.contains_key(&line.name));
-    lines
-        .map(|line| {
-            let name = line.name.as_str();
-            let cause = format!("{name} did not answer the request for its store, disks and gateways");
-            Problem::new(ProblemKind::Silent, &[name], cause, "check its load, and the network from here to it")
-        })
-        .collect()
 }

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use star_client::{Options, StarClient};
-use star_core::health::Level;
 
 use super::{ClusterStatus, UP, buckets::Unknown};
+use crate::health::{Level, judge};
 
 /// Connects and calls `request` within `timeout`. In a degraded cluster it waits only a quarter of that.
 pub(crate) async fn read<T>(
@@ -14,15 +14,14 @@ pub(crate) async fn read<T>(
     timeout: Duration,
     request: impl AsyncFnOnce(StarClient) -> Result<T, String>,
 ) -> Result<T, Unknown> {
-    let timeout = match cluster.assess().level {
+    let timeout = match judge(cluster).level {
         Level::Ok => timeout,
         Level::Degraded => timeout / 4,
         Level::Unavailable => return Err(Unknown::Unavailable),
     };
-    // The servers would count a refusal, or record a client without a key. Either would alarm an operator.
-    let mut securities = cluster.servers.iter().filter_map(|line| line.own.as_ref()?.security.as_ref());
-    let has_key = options.network.credentials.is_present();
-    if securities.any(|security| security.is_caller_restricted || !has_key) {
+    // The servers would count a refusal, which would alarm an operator.
+    let mut securities = cluster.statuses().filter_map(|own| own.security.as_ref());
+    if securities.any(|security| security.is_caller_restricted) || cluster.needs_key(&options.network.credentials) {
         return Err(Unknown::NoRights);
     }
     let addrs: Vec<_> = cluster.servers.iter().filter(|line| line.state == UP).map(|line| line.addr.clone()).collect();

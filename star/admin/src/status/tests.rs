@@ -7,7 +7,7 @@ fn servers_are_sorted_by_name_with_their_write_threads() {
     let line = |name: &str| ServerLine::new(name.to_owned(), String::new(), DOWN);
     let sorted = ["a", "a.2", "a.10", "a-b", "s2", "s2.1", "s10"];
     let servers = sorted.into_iter().rev().map(line).collect();
-    let mut cluster = ClusterStatus { servers, stars: Vec::new(), arriving: Vec::new(), plane: None };
+    let mut cluster = ClusterStatus { servers, ..ClusterStatus::default() };
     cluster.sort_by_name();
     assert_eq!(cluster.servers.iter().map(|line| &line.name).collect::<Vec<_>>(), sorted);
 }
@@ -27,27 +27,10 @@ fn a_star_that_a_server_does_not_serve_is_found() {
     let found = |states: [&'static str; 3], second: StarLine| {
         let servers = ["a", "b", "c"].into_iter().zip(states).map(|(name, state)| server(name, state)).collect();
         let stars = vec![star(0, "abc", ""), second];
-        ClusterStatus { servers, stars, arriving: Vec::new(), plane: None }.unserved_somewhere()
+        ClusterStatus { servers, stars, ..ClusterStatus::default() }.unserved_somewhere()
     };
     assert_eq!(found([UP; 3], star(1, "abc", "")), None);
     assert_eq!(found([UP; 3], star(1, "ab", "")), Some(1));
     assert_eq!(found([UP; 3], star(1, "ab", "c")), None, "c is on its way");
     assert_eq!(found([UP, UP, DOWN], star(1, "ab", "")), None, "c serves nothing");
-}
-
-#[test]
-fn a_server_that_answers_only_the_first_request_is_a_problem() {
-    use star_core::health::ProblemKind;
-
-    let line = ServerLine {
-        version: Some(star_core::VERSION.to_owned()),
-        ..ServerLine::new("a".to_owned(), String::new(), UP)
-    };
-    let cluster = ClusterStatus { servers: vec![line], stars: Vec::new(), arriving: Vec::new(), plane: None };
-    let is_reported = |texts: &std::collections::BTreeMap<String, String>| {
-        let health = judgement::judge(&cluster, &storage::Storage::of(&cluster, texts));
-        health.problems.iter().any(|problem| problem.kind == ProblemKind::Silent && problem.cause.contains("disks"))
-    };
-    assert!(is_reported(&[].into()));
-    assert!(!is_reported(&[("a".to_owned(), "{}".to_owned())].into()));
 }

@@ -140,13 +140,13 @@ struct Command<'a> {
 }
 
 impl Command<'_> {
-    fn cluster(&self) -> (ClusterStatus, Storage) {
-        self.runtime.block_on(status::with_storage(self.global, self.config, REQUEST_TIMEOUT))
+    fn cluster(&self) -> ClusterStatus {
+        self.runtime.block_on(status::gather(self.global, self.config, REQUEST_TIMEOUT))
     }
 
     /// Returns a server's disks, if it responds.
     fn disks_of(&self, journals: &Journals) -> Option<Vec<DiskStatus>> {
-        self.cluster().1.disks.remove(&journals.server)
+        self.cluster().storage.disks.remove(&journals.server)
     }
 
     fn pause(&self) {
@@ -154,8 +154,8 @@ impl Command<'_> {
     }
 
     fn list(&self, only: Option<&str>) -> CliResult {
-        let (cluster, storage) = self.cluster();
-        let mut disks = storage.disks;
+        let cluster = self.cluster();
+        let mut disks = cluster.storage.disks.clone();
         disks.retain(|name, _| only.is_none_or(|only| only == name));
         if disks.is_empty() {
             let who = only.map_or_else(
@@ -246,7 +246,7 @@ impl Command<'_> {
         if journals.role_of(directory)? == DiskRole::Removed && !journals.is_own(directory) {
             return self.done(journals, directory, "removed", "is no longer in use");
         }
-        let storage = self.cluster().1;
+        let storage = self.cluster().storage;
         check_not_failed(journals, directory, &storage)?;
         check_space(journals, directory, storage.disks.get(&journals.server).map_or(&[], Vec::as_slice))?;
         journals.set_role(directory, DiskRole::Draining)?;
@@ -276,7 +276,7 @@ impl Command<'_> {
     }
 
     fn show_progress(&self, journals: &Journals, directory: &Path) -> Result<(), CliError> {
-        let storage = self.cluster().1;
+        let storage = self.cluster().storage;
         check_not_failed(journals, directory, &storage)?;
         let disk = storage.disks.get(&journals.server).map(|disks| journals.pick(disks, directory));
         let progress = match disk {
@@ -299,11 +299,11 @@ impl Command<'_> {
                 .flatten()
                 .any(|disk| disk.is_counting)
         };
-        while is_counting(&self.cluster().1) && Clock.now() < deadline {
+        while is_counting(&self.cluster().storage) && Clock.now() < deadline {
             self.pause();
         }
-        let (cluster, storage) = self.cluster();
-        let threads = cluster.servers.iter().filter(|line| journals.threads().any(|name| name == line.name));
+        let ClusterStatus { servers, storage, .. } = self.cluster();
+        let threads = servers.iter().filter(|line| journals.threads().any(|name| name == line.name));
         let damaged: u64 =
             threads.filter_map(|line| line.own.as_ref()?.journal).map(|journal| journal.damaged_values).sum();
         let is_missing = |name: &&str| !storage.disks_of_threads.contains_key(*name);

@@ -1,7 +1,6 @@
-//! `star status`: servers and stars.
+//! `star status`: the judgement of the cluster, its servers, and on request its shards.
 
 mod loading;
-mod stopped;
 
 use std::{collections::BTreeMap, io, time::Duration};
 
@@ -10,36 +9,38 @@ use serde::Serialize;
 use star::Transport;
 use star_admin::{
     backups::Backups,
-    status::{LOADING, gateways::Gateways, judge, next_step::name_next_steps},
+    health::{Assessment, Level, ProblemKind, judge},
+    status::{Damage, LOADING, gateways::Gateways, test_writes},
 };
 use star_core::{
     Clock,
     config::Config,
-    health::{Assessment, Level, ProblemKind},
     status::ServerStatus,
     storage::SettingsStatus,
     store::{JournalUsage, ReaderIo, ReadersUsage},
 };
 use tokio::runtime::Runtime;
 
+use super::s3::is_single_directory;
 use crate::{
     args::GlobalArgs,
     connection,
     error::{CliError, CliResult, Exit},
-    output, restart, settings,
+    output,
+    restart::{self, FailureFile},
+    settings,
     status::{
-        self, ClusterStatus, Health, ServerLine, UP,
+        self, ClusterStatus, ServerLine, UP,
         buckets::{Buckets, Unknown},
         memory::Memory,
         security::Summary,
-        storage::Storage,
     },
 };
 
 const EXAMPLES: &str = "\
 The first line says that all is well and how many servers may fail, or the worst problem and what to do.
 Further problems follow, and then advice, which does not change the exit code.
-Keys are sharded into stars, each with its own replicas (members) and leader.
+The command also tries writes, which need no right and change no object.
 Server states:
   up          ready
   loading     is loading its journal, and does not answer yet; shown only on its machine
@@ -52,9 +53,8 @@ Server states:
   refused     it refused this command's key, its certificate is not trusted, or it has another protocol
   down        not reachable
 `on disk` is the size of the journal (write-ahead log, snapshots and value files). `sync` is its recent sync latency.
-Below the tables: catch-up progress, damaged journals, repairs, the last scrub pass, why a star is not served, the usable space,
-settings that differ from the cluster's, what waits for an absent server, what is left to move, the moves that do not fit,
-where each server's memory is, the S3 gateways, the age of the last backup, and the buckets that are public or have a quota.
+Below the table: the control plane, the keys, the S3 gateways, the last backup, the progress of joins and moves, and warnings.
+Keys are divided into shards (stars), each with its own replicas (members) and leader. --details shows them.
 Exit code with --check: 0 all is well, 5 degraded, 1 some or all keys are unavailable.
 Exit code without it: 1 if no server answers or a star has lost all its members, and otherwise 0.";
 
@@ -70,6 +70,9 @@ pub(crate) struct StatusArgs {
     /// Timeout for each request
     #[arg(long, value_name = "TIME", default_value = "2s", value_parser = star_core::config::units::parse_duration)]
     timeout: Duration,
+    /// Also show the shards, the usable space, quotas, key indexes, memory, reader threads and the last scrubs
+    #[arg(long)]
+    details: bool,
     /// Exit with 0 only if all is well: with 5 if the cluster is degraded, and with 1 if keys are unavailable
     #[arg(long)]
     check: bool,
@@ -84,10 +87,9 @@ struct Report<'a> {
     #[serde(flatten)]
     cluster: &'a ClusterStatus,
     #[serde(flatten)]
-    details: &'a Health,
+    damage: &'a Damage,
     health: &'a Assessment,
     security: Summary<'a>,
-    storage: &'a Storage,
     settings: Option<&'a SettingsStatus>,
     memory: &'a Memory,
     gateways: &'a Gateways,
@@ -125,13 +127,12 @@ fn attempt(
     let known = connection::servers(&global.connect, config);
     let credentials = config.client_credentials();
     let mut cluster = runtime.block_on(status::gather_with(&known, args.timeout, &credentials));
-    loading::mark(&mut cluster);
+    add_local_facts(&mut cluster, global, config);
     let is_loading = cluster.servers.iter().any(|server| server.state == LOADING);
     let is_upgrade = cluster.servers.iter().any(|server| server.cause.is_about_upgrade());
-    if cluster.servers.iter().all(|server| server.own.is_none())
+    if cluster.servers.iter().all(|server| server.own.is_none() && server.exit_error.is_none())
         && !is_loading
         && !is_upgrade
-        && stopped::failures(&cluster, config).is_empty()
         && let Some((addr, why)) =
             cluster.servers.iter().find_map(|server| Some((&server.addr, server.error.as_ref()?)))
     {
@@ -140,53 +141,46 @@ fn attempt(
     // Those that were asked for by address are shown in any case.
     let strangers = if global.connect.is_empty() { cluster.take_out_strangers() } else { Vec::new() };
     cluster.sort_by_name();
-    let details = Health::of(&cluster);
+    let damage = Damage::of(&cluster);
     let options = connection::without_frame_limit(connection::options(config, args.timeout, Transport::Tcp));
-    let (texts, buckets, backups) = runtime.block_on(futures_util::future::join3(
-        status::status_texts(&cluster, args.timeout, &credentials),
+    let (failed_test_writes, buckets, backups) = runtime.block_on(futures_util::future::join3(
+        test_writes(&cluster, args.timeout, &credentials),
         Buckets::gather(&cluster, options.clone(), args.timeout),
         Backups::gather(&cluster, options, args.timeout),
     ));
+    cluster.failed_test_writes = failed_test_writes;
     let backup_lines = match &backups {
         Ok(backups) => backups.lines(),
         Err(Unknown::Unavailable) => Vec::new(),
         Err(why) => vec![format!("the last backup is not shown: {why}")],
     };
     let bucket_lines = match &buckets {
-        Ok(buckets) => buckets.lines(),
+        Ok(buckets) => buckets.lines(args.details),
         // The first line says so.
         Err(Unknown::Unavailable) => Vec::new(),
         Err(why) => vec![format!("public buckets and quotas are not shown: {why}")],
     };
-    let storage = Storage::of(&cluster, &texts);
-    let mut health = judge(&cluster, &storage);
+    let health = judge(&cluster);
     if may_retry && health.level != Level::Ok {
         return Ok(None);
     }
-    name_next_steps(&mut health, &cluster, &storage, &restart::client_command(global));
-    stopped::name_next_steps(&mut health, &cluster, config);
-    let memory = Memory::of(&texts);
+    let memory = Memory::of(&cluster);
     let print_all = || {
-        print(&cluster, &health)?;
-        storage.gateways.lines().into_iter().try_for_each(output::line)?;
-        storage
-            .lines()
-            .into_iter()
-            .chain(memory.lines())
-            .chain(backup_lines)
-            .chain(bucket_lines)
-            .try_for_each(output::line)
+        print(&cluster, &health, args.details)?;
+        let mut lines = health.gateways.lines();
+        lines.extend(cluster.storage.lines(args.details));
+        lines.extend(memory.lines().filter(|_| args.details));
+        lines.into_iter().chain(backup_lines).chain(bucket_lines).try_for_each(output::line)
     };
     let printed = if global.json {
         output::json_line(&Report {
             cluster: &cluster,
-            details: &details,
+            damage: &damage,
             health: &health,
             security: Summary::of(&cluster.servers),
-            storage: &storage,
-            settings: storage.settings.as_ref(),
+            settings: cluster.storage.settings.as_ref(),
             memory: &memory,
-            gateways: &storage.gateways,
+            gateways: &health.gateways,
             buckets: buckets.as_ref().ok(),
             buckets_error: buckets.as_ref().err().map(ToString::to_string),
             backups: backups.as_ref().ok(),
@@ -205,7 +199,7 @@ fn attempt(
     }
     if cluster.servers.iter().any(|server| server.own.is_some()) {
         return Ok(Some(match (args.check, health.level) {
-            (false, _) if details.has_lost_star() => Exit::Error,
+            (false, _) if damage.has_lost_star() => Exit::Error,
             (false, _) | (true, Level::Ok) => Exit::Done,
             (true, Level::Degraded) => Exit::Degraded,
             (true, _) => Exit::Error,
@@ -215,6 +209,17 @@ fn attempt(
         output::note(no_answer(global, config, &known));
     }
     Ok(Some(Exit::Error))
+}
+
+/// Adds what only this command knows: its own flags, and why servers of this machine do not answer.
+fn add_local_facts(cluster: &mut ClusterStatus, global: &GlobalArgs, config: &Config) {
+    let directory = &config.service.directory;
+    loading::mark(cluster);
+    for line in cluster.servers.iter_mut().filter(|line| line.own.is_none()) {
+        line.exit_error = FailureFile::new(directory, &config.cluster.name, &line.name).advice();
+    }
+    cluster.program = Some(restart::client_command(global));
+    cluster.single_directory = is_single_directory(directory).then(|| restart::path_word(directory));
 }
 
 /// Returns the advice for a cluster of which no server answers.
@@ -230,11 +235,11 @@ fn no_answer(global: &GlobalArgs, config: &Config, known: &[(String, String)]) -
     }
 }
 
-/// Prints the judgement, both tables, and the details of the control plane and of each server.
-pub(super) fn print(cluster: &ClusterStatus, health: &Assessment) -> io::Result<()> {
+/// Prints the judgement, the servers, the control plane and the warnings. `has_details` adds the shards, and lines that only inform.
+pub(super) fn print(cluster: &ClusterStatus, health: &Assessment, has_details: bool) -> io::Result<()> {
     let style = if health.level == Level::Ok { output::GOOD } else { output::BAD };
     output::line(format!("{style}{}{style:#}", health.summary))?;
-    if cluster.servers.iter().any(|server| server.own.as_ref().is_some_and(|own| own.is_temporary)) {
+    if cluster.statuses().any(|own| own.is_temporary) {
         output::line("This cluster is temporary: its objects are discarded when it stops.")?;
     }
     for (number, problem) in health.problems.iter().enumerate().skip(1) {
@@ -249,7 +254,7 @@ pub(super) fn print(cluster: &ClusterStatus, health: &Assessment) -> io::Result<
     health.advice.iter().try_for_each(|advice| output::line(format!("Advice: {advice}.")))?;
     output::line("")?;
     output::line(server_table(cluster).to_string())?;
-    if !cluster.stars.is_empty() {
+    if has_details && !cluster.stars.is_empty() {
         output::line(star_table(cluster).to_string())?;
     }
     cluster.arriving.iter().try_for_each(|one| output::line(one.to_string()))?;
@@ -257,10 +262,10 @@ pub(super) fn print(cluster: &ClusterStatus, health: &Assessment) -> io::Result<
         let led = plane.leader.as_ref().map_or_default(|leader| format!(", led by {leader}"));
         output::line(format!("control plane: {}{led}{}", plane.backend, voters(cluster, health)))?;
     }
-    if let Some(readers) = readers(cluster) {
-        output::line(readers)?;
+    if has_details {
+        readers(cluster).into_iter().chain(last_comparison(cluster)).try_for_each(output::line)?;
     }
-    for own in cluster.servers.iter().filter_map(|server| server.own.as_ref()) {
+    for own in cluster.statuses() {
         let from = own.cluster.as_ref().map(|known| known.names(own.slow_links_from.iter().copied()));
         if let Some(from) = from.filter(|from| !from.is_empty()) {
             output::line(format!("{}: the link from {from} is slow, so values are routed around it", own.name))?;
@@ -290,7 +295,7 @@ pub(super) fn print(cluster: &ClusterStatus, health: &Assessment) -> io::Result<
         .iter()
         .filter_map(|server| Some((&server.name, server.note.as_ref().or(server.error.as_ref())?)));
     noted.into_iter().try_for_each(|(name, note)| output::line(format!("{name}: {note}")))?;
-    Health::of(cluster).lines().into_iter().try_for_each(output::line)
+    Damage::of(cluster).lines(has_details).into_iter().try_for_each(output::line)
 }
 
 /// Returns the clauses that list the control plane's voters, and those of them that do not work.
@@ -306,6 +311,18 @@ fn voters(cluster: &ClusterStatus, health: &Assessment) -> String {
         + &clause("not voting", failed)
         + &clause("no answer", unknown)
         + &clause("witnesses", health.witnesses.iter().map(String::as_str).collect())
+}
+
+/// Returns the line on the shard whose replicas were compared longest ago. `None` if no shard has several.
+fn last_comparison(cluster: &ClusterStatus) -> Option<String> {
+    let has_several = |id: u16| cluster.stars.get(usize::from(id)).is_some_and(|star| star.members.len() > 1);
+    let stars = cluster.statuses().flat_map(|own| &own.stars).filter(|star| has_several(star.id.0));
+    let ages_s: Option<Vec<u64>> = stars.filter_map(|star| star.scrub.as_ref()).map(|scrub| scrub.age_s).collect();
+    let when = match ages_s {
+        Some(ages_s) => format!("{} ago", output::uptime(Duration::from_secs(ages_s.into_iter().max()?))),
+        None => "none yet by the current leaders. `star scrub` runs one".to_owned(),
+    };
+    Some(format!("last comparison of all replicas: {when}"))
 }
 
 /// How the servers answer reads, which is nearly always the same way.
@@ -331,8 +348,8 @@ pub(super) fn server_table(cluster: &ClusterStatus) -> comfy_table::Table {
     let mut header = vec!["server", "address", "pid", "state", "leads stars", "objects", "used", "capacity", "lease"];
     let keep_journals = cluster.servers.iter().any(|server| journal(server).is_some());
     if keep_journals {
-        let mut statuses = cluster.servers.iter().filter_map(|server| server.own.as_ref());
-        header.extend([if statuses.any(ServerStatus::has_journal_in_memory) { "journal" } else { "on disk" }, "sync"]);
+        let is_in_memory = cluster.statuses().any(ServerStatus::has_journal_in_memory);
+        header.extend([if is_in_memory { "journal" } else { "on disk" }, "sync"]);
     }
     let numeric_columns = &[2, 5, 6, 7, 8, 9, 10][..header.len() - 4];
     header.push("version");

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use star::{ClientError, Condition, ErrorCode, Options, StarClient};
-use star_core::{Clock, Time, View, config::Config, health::Level, object::SYSTEM_PREFIX};
+use star_admin::health::{Level, judge};
+use star_core::{Clock, Time, View, config::Config, object::SYSTEM_PREFIX};
 use star_s3::{Keys, StartingGateway};
 use tracing::{info, warn};
 
@@ -165,7 +166,7 @@ async fn wait_until_served(
                 cluster.servers.iter().map(|server| format!("{} ({})", server.addr, server.state)).collect();
             info!("waiting for the cluster: {}. `star s3 --single` runs without one", states.join(", "));
         }
-        if let Some(problem) = cluster.assess().problems.first().filter(|it| it.kind.level() == Level::Unavailable) {
+        if let Some(problem) = judge(&cluster).problems.first().filter(|it| it.kind.level() == Level::Unavailable) {
             starting.set_reason(&format!("it is waiting for its cluster, where {}", problem.cause));
         }
         tokio::time::sleep(POLL_EVERY).await;

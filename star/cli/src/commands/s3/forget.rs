@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::Args;
 use futures_util::future::join_all;
 use serde_json::json;
-use star_admin::status::gateways::Gateways;
+use star_admin::health::judge;
 use star_core::gateways::Message;
 
 use super::heartbeats;
@@ -29,12 +29,11 @@ pub(super) fn run(global: &GlobalArgs, args: &ForgetArgs) -> CliResult {
     let credentials = config.client_credentials();
     let name = &args.gateway;
     connection::runtime()?.block_on(async {
-        let cluster = status::gather_with(&connection::servers(&global.connect, &config), TIMEOUT, &credentials).await;
+        let cluster = status::gather(global, &config, TIMEOUT).await;
         let Some(state) = status::newest(&cluster.servers) else {
             return Err(CliError::new("cannot get the status of any server").hint("`star status` shows why"));
         };
-        let texts = status::status_texts(&cluster, TIMEOUT, &credentials).await;
-        if !Gateways::of(&cluster, &texts).0.iter().any(|gateway| gateway.name == *name) {
+        if !judge(&cluster).gateways.0.iter().any(|gateway| gateway.name == *name) {
             return Err(CliError::new(format!("there is no gateway {name:?}")).hint("`star status` lists their names"));
         }
         // The status ignores a gateway that only a minority of the servers still expects.

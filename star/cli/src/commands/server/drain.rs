@@ -3,19 +3,14 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use serde_json::json;
+use star_admin::health::{Detail, Problem, ProblemKind, judge};
 use star_control::{
     ClusterState, ControlPlane, Plane, ServerRecord, Standing, View,
     embedded::TcpCarrier,
     plan::{alive, marked},
     settings::{self, Values},
 };
-use star_core::{
-    Clock, ServerId,
-    config::Config,
-    health::{Detail, Problem, ProblemKind},
-    status::field,
-    storage::StorageStatus,
-};
+use star_core::{Clock, ServerId, config::Config};
 
 use super::{LOOK_EVERY, Part, SHOW_EVERY, change, cluster_status, remaining, remove::check_not_last_copy, state};
 use crate::{
@@ -40,7 +35,7 @@ pub(super) async fn run(
     let Some(timeout) = wait else {
         // The drain may have caused an election. It has begun all the same.
         if let (Standing::Draining, Ok((_, state))) = (standing, state(&plane).await) {
-            let moves = moves(config, &state, &cluster_status(config, &state).await).await;
+            let moves = Moves::of(&state, &cluster_status(config, &state).await.servers);
             moves.waiting.iter().for_each(|waiting| output::note(waiting.to_string()));
         }
         return done(global, name, standing, false);
@@ -78,12 +73,12 @@ pub(super) async fn run(
         }
         if !global.json && Clock.now().since(shown) >= SHOW_EVERY {
             let cluster = cluster_status(config, &state).await;
-            let moves = moves(config, &state, &cluster).await;
+            let moves = Moves::of(&state, &cluster.servers);
             let mut progress: Vec<String> = cluster.arriving.iter().map(ToString::to_string).collect();
             progress.extend(moves.progress().into_iter().chain(moves.waiting.iter().map(ToString::to_string)));
             progress.iter().filter(|line| !last_progress.contains(line)).for_each(output::note);
             last_progress = progress;
-            for problem in cluster.assess().problems.iter().filter(|problem| blocks_drain(problem)) {
+            for problem in judge(&cluster).problems.iter().filter(|problem| blocks_drain(problem)) {
                 if reported.insert((problem.kind, problem.servers.clone())) {
                     output::note(problem.to_string());
                 }
@@ -93,10 +88,10 @@ pub(super) async fn run(
         if Clock.now() >= ends {
             let mut why = format!("server {name} is still {role} after {}", humantime::format_duration(timeout));
             let cluster = cluster_status(config, &state).await;
-            for waiting in moves(config, &state, &cluster).await.waiting {
+            for waiting in Moves::of(&state, &cluster.servers).waiting {
                 why = format!("{why}\n  {waiting}");
             }
-            for problem in cluster.assess().problems {
+            for problem in judge(&cluster).problems {
                 why = format!("{why}\n  {problem}");
             }
             return Err(
@@ -213,13 +208,10 @@ async fn why_needed(
     }
     for thread in meant.iter().filter_map(|one| state.server(*one)) {
         let client = status::single_client(&thread.addr, SHOW_EVERY, &config.admin_credentials());
-        let why = match status::status_and_text(&client).await {
+        let why = match status::ask_through(&client).await {
             // It asks the members of all shards that it has left to read their copies back.
-            Ok((own, text))
-                if own.name == thread.name && own.cluster.as_ref().is_some_and(|known| has_left(known, thread)) =>
-            {
-                let storage: StorageStatus = field(&text, StorageStatus::FIELD).unwrap_or_default();
-                storage.moved.into_iter().find_map(|moved| moved.unconfirmed)
+            Ok(own) if own.name == thread.name && own.cluster.as_ref().is_some_and(|known| has_left(known, thread)) => {
+                own.storage.moved.iter().find_map(|moved| moved.unconfirmed.clone())
             }
             _ if alive.contains(&thread.id) => {
                 Some(format!("{} has not reported whether the other copies are intact", thread.name))
@@ -243,11 +235,6 @@ fn has_left(known: &ClusterState, thread: &ServerRecord) -> bool {
 /// Returns whether a problem is more than the copy that every drain causes.
 fn blocks_drain(problem: &Problem) -> bool {
     problem.kind != ProblemKind::Joining || problem.detail == Some(Detail::JoinStalled)
-}
-
-/// Predicts the moves that follow from `state`.
-async fn moves(config: &Config, state: &ClusterState, cluster: &status::ClusterStatus) -> Moves {
-    Moves::of(state, cluster, &status::status_texts(cluster, SHOW_EVERY, &config.admin_credentials()).await)
 }
 
 /// Returns whether a running server says that `name` is a voter of the embedded control plane, or none responds.

@@ -12,19 +12,15 @@ use star_control::{
 use star_core::{
     Clock,
     config::{Config, units::parse_duration},
-    status::field,
-    storage::PlacementStatus,
+    status::ServerStatus,
 };
 
-use super::{LOOK_EVERY, SHOW_EVERY, cluster_settings, cluster_status, state};
+use super::{LOOK_EVERY, cluster_settings, cluster_status, state};
 use crate::{
     args::GlobalArgs,
     error::{CliError, CliResult, Exit},
     output,
-    status::{
-        status_texts,
-        storage::{NO_COPY_RISK, deadline},
-    },
+    status::storage::{NO_COPY_RISK, deadline},
 };
 
 const DURATION_MAX: Duration = Duration::from_hours(365 * 24);
@@ -127,13 +123,9 @@ fn is_copied_at_once(state: &ClusterState, view: &View, name: &str) -> bool {
 async fn wait_until_known(config: &Config, state: &ClusterState, name: &str, duration: Duration) {
     let end = Clock.now() + KNOWN_WITHIN.min(duration);
     loop {
-        let texts = status_texts(&cluster_status(config, state).await, SHOW_EVERY, &config.admin_credentials()).await;
-        let knows = |text: &str| {
-            let placement: PlacementStatus = field(text, PlacementStatus::FIELD).unwrap_or_default();
-            placement.waits.iter().any(|wait| wait.server == name && wait.no_copy)
-        };
-        let unaware: Vec<&str> =
-            texts.iter().filter(|(_, text)| !knows(text)).map(|(server, _)| server.as_str()).collect();
+        let cluster = cluster_status(config, state).await;
+        let knows = |own: &ServerStatus| own.placement.waits.iter().any(|wait| wait.server == name && wait.no_copy);
+        let unaware: Vec<&str> = cluster.statuses().filter(|own| !knows(own)).map(|own| own.name.as_str()).collect();
         if unaware.is_empty() {
             return;
         }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use star::{StarClient, Transport};
 use star_control::{ClusterState, ControlPlane, Plane, ServerRecord, plan::alive};
-use star_core::{Clock, ServerId, config::Config, status::field, storage::StorageStatus};
+use star_core::{Clock, ServerId, config::Config};
 
 use crate::{backup_report::explain, connection, error::CliError, output, status};
 
@@ -21,9 +21,8 @@ async fn connect(config: &Config, server: &ServerRecord) -> Result<StarClient, C
 /// Returns whether a server has values that may be only on disk, where damage is not noticed at once.
 async fn has_values_on_disk(config: &Config, server: &ServerRecord) -> Result<bool, CliError> {
     let client = status::single_client(&server.addr, TIMEOUT, &config.admin_credentials());
-    let (own, text) = status::status_and_text(&client).await?;
-    let storage: StorageStatus = field(&text, StorageStatus::FIELD).unwrap_or_default();
-    Ok(storage.key_index.cold_keys > 0 || own.journal.is_some_and(|journal| journal.value_bytes > 0))
+    let own = status::ask_through(&client).await?;
+    Ok(own.storage.key_index.cold_keys > 0 || own.journal.is_some_and(|journal| journal.value_bytes > 0))
 }
 
 /// Reads the former shards of the stopped server `id` that have only one other copy. Fails unless all their objects are intact.

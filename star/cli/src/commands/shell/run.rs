@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde_json::json;
 use star::{Options, StarClient, Transport, WriteOptions};
-use star_admin::status::{judge, storage::Storage};
+use star_admin::{health::judge, status::test_writes};
 use star_core::{
     Clock, Version,
     config::Config,
@@ -201,13 +201,13 @@ impl Session {
     }
 
     async fn status(&mut self, with_stars: bool) -> CliResult {
-        let cluster = self.gather().await;
+        let mut cluster = self.gather().await;
         match (self.json(), with_stars) {
             (true, true) => output::json_line(&cluster)?,
             (true, false) => output::json_line(&cluster.servers)?,
             (false, true) => {
-                let texts = status::status_texts(&cluster, STATUS_WITHIN, self.client().credentials()).await;
-                status_command::print(&cluster, &judge(&cluster, &Storage::of(&cluster, &texts)))?;
+                cluster.failed_test_writes = test_writes(&cluster, STATUS_WITHIN, self.client().credentials()).await;
+                status_command::print(&cluster, &judge(&cluster), true)?;
             }
             (false, false) => output::line(status_command::server_table(&cluster).to_string())?,
         }

@@ -3,15 +3,9 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use star::StarClient;
+use star_admin::health::newest_state;
 use star_control::{ClusterState, Plane};
-use star_core::{
-    Clock,
-    config::Config,
-    health::newest_state,
-    security::SecurityStatus,
-    status::{ServerStatus, field},
-    storage::PlacementStatus,
-};
+use star_core::{Clock, config::Config, security::SecurityStatus, status::ServerStatus};
 
 use super::STARS;
 use crate::{
@@ -56,9 +50,9 @@ impl Survey {
     fn of(texts: &[String]) -> Option<Self> {
         let statuses: Vec<ServerStatus> = texts.iter().filter_map(|text| serde_json::from_str(text).ok()).collect();
         let state = newest_state(statuses.iter())?.clone();
-        let placements = texts.iter().filter_map(|text| field::<PlacementStatus>(text, PlacementStatus::FIELD));
-        let latest = placements.filter_map(|placement| placement.settings).max_by_key(|status| status.generation);
-        let mut settings = latest.map_or_default(|status| status.values);
+        let reported = statuses.iter().filter_map(|status| status.placement.settings.as_ref());
+        let mut settings =
+            reported.max_by_key(|status| status.generation).map_or_default(|status| status.values.clone());
         settings.insert(STARS.to_owned(), state.stars.len() as u64);
         let value_bytes_max = statuses.iter().map(|status| status.value_bytes_max).filter(|bytes| *bytes > 0).max();
         settings.extend(value_bytes_max.map(|bytes| ("limits.value_bytes_max".to_owned(), bytes)));

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeSet;
 
+use star_core::{ServerRecord, View, status::list};
+
 use super::{cluster::Cluster, quorum::Quorum, text};
-use crate::view::{ServerRecord, View};
 
 /// The failures that a cluster survives now.
 pub(super) struct Tolerance {
@@ -40,7 +41,7 @@ impl Tolerance {
         });
         let server_limit = stars_are(&|view| copies(view) <= 1)
             .map(|stars| format!("{stars} on only one server"))
-            .or_else(|| (spare_voters == 0).then(|| format!("the control plane needs {}", text::list(&voters))))
+            .or_else(|| (spare_voters == 0).then(|| format!("the control plane needs {}", list(&voters))))
             .or_else(|| (spare_for_writes == 0).then(|| "a write needs a copy on each data server".to_owned()));
 
         let zones = cluster.zones();

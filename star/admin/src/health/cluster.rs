@@ -2,11 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::Probe;
-use crate::{
+use star_core::{
     status::{PlaneStatus, ServerStatus, Warning, WarningKind},
     view::{ClusterState, Impairment, ServerRecord, Standing, View},
 };
+
+use crate::status::{ClusterStatus, LOADING, ServerLine, newest};
 
 /// Returns the most recent cluster state that these servers report. If they are of several clusters, the one with most servers wins.
 pub fn newest_state<'a>(statuses: impl Iterator<Item = &'a ServerStatus>) -> Option<&'a ClusterState> {
@@ -26,7 +27,7 @@ pub fn newest_state<'a>(statuses: impl Iterator<Item = &'a ServerStatus>) -> Opt
 
 /// The responses by server name, and the newest cluster state among them.
 pub(super) struct Cluster<'a> {
-    pub(super) probes: &'a [Probe<'a>],
+    pub(super) status: &'a ClusterStatus,
     pub(super) state: Option<&'a ClusterState>,
     /// The responses, except those of `foreign`.
     pub(super) answers: BTreeMap<&'a str, &'a ServerStatus>,
@@ -35,18 +36,23 @@ pub(super) struct Cluster<'a> {
 }
 
 impl<'a> Cluster<'a> {
-    pub(super) fn new(probes: &'a [Probe<'a>]) -> Self {
-        let state = newest_state(probes.iter().filter_map(|probe| probe.status));
+    pub(super) fn new(status: &'a ClusterStatus) -> Self {
+        let state = newest(&status.servers);
         let mut answers = BTreeMap::new();
         let mut foreign = Vec::new();
-        for (name, own) in probes.iter().filter_map(|probe| Some((probe.name, probe.status?))) {
+        for (name, own) in status.servers.iter().filter_map(|line| Some((line.name.as_str(), line.own.as_ref()?))) {
             if own.cluster.as_ref().zip(state).is_some_and(|(its, ours)| its.cluster != ours.cluster) {
                 foreign.push(name);
             } else {
                 answers.insert(name, own);
             }
         }
-        Self { probes, state, answers, foreign }
+        Self { status, state, answers, foreign }
+    }
+
+    /// Returns all servers that were asked.
+    pub(super) fn lines(&self) -> std::slice::Iter<'a, ServerLine> {
+        self.status.servers.iter()
     }
 
     pub(super) fn views(&self) -> &'a [View] {
@@ -108,16 +114,16 @@ impl<'a> Cluster<'a> {
 
     /// Returns whether a server responds, or has only refused the request.
     pub(super) fn is_running(&self, name: &str) -> bool {
-        self.answers.contains_key(name) || self.probes.iter().any(|probe| probe.name == name && probe.refusal.is_some())
+        self.answers.contains_key(name) || self.lines().any(|line| line.name == name && line.error.is_some())
     }
 
     pub(super) fn has_timed_out(&self, name: &str) -> bool {
-        self.probes.iter().any(|probe| probe.name == name && probe.has_timed_out)
+        self.lines().any(|line| line.name == name && line.has_timed_out())
     }
 
     /// Returns the servers that are loading their journals, without additional write threads.
     pub(super) fn loading(&self) -> Vec<&'a str> {
-        let names = self.probes.iter().filter(|probe| probe.is_loading).map(|probe| self.machine(probe.name));
+        let names = self.lines().filter(|line| line.state == LOADING).map(|line| self.machine(&line.name));
         names.collect::<BTreeSet<_>>().into_iter().collect()
     }
 
@@ -129,8 +135,8 @@ impl<'a> Cluster<'a> {
     /// Returns the servers that should respond and do not. Once the cluster exists, its own list counts, and not the configuration.
     pub(super) fn silent(&self) -> BTreeSet<&'a str> {
         let is_created = self.is_created();
-        let configured = self.probes.iter().filter(|probe| !is_created && probe.status.is_none());
-        let names = self.records().map(|record| record.name.as_str()).chain(configured.map(|probe| probe.name));
+        let configured = self.lines().filter(|line| !is_created && line.own.is_none());
+        let names = self.records().map(|record| record.name.as_str()).chain(configured.map(|line| line.name.as_str()));
         names.filter(|name| !self.answers.contains_key(name)).collect()
     }
 

@@ -2,26 +2,28 @@
 
 use std::collections::BTreeSet;
 
+use star_core::{
+    network::{Cause, is_name},
+    status::{Readiness, ServerStatus, WarningKind, list},
+    view::{Impairment, ServerRecord, Standing},
+};
+
 use super::{
-    Detail, Probe, Problem, ProblemKind, advice,
+    Detail, Problem, ProblemKind, advice,
     cluster::Cluster,
     quorum::Quorum,
     slow,
-    text::{MAY_HANG, WAIT_FOR_JOURNAL, are_starting, list, plural},
+    text::{MAY_HANG, WAIT_FOR_JOURNAL, are_starting, plural},
     upgrade,
 };
-use crate::{
-    network::{Cause, is_name},
-    status::{Readiness, ServerStatus, WarningKind},
-    view::{Impairment, ServerRecord, Standing},
-};
+use crate::status::ServerLine;
 
 /// Adds the servers' problems to `problems`, which holds the causes of an outage. Leaves out what only follows from another problem.
 pub(super) fn detect(cluster: &Cluster<'_>, quorum: Option<&Quorum<'_>>, problems: &mut Vec<Problem>) {
     let has_outage = !problems.is_empty();
     let is_voter = |name: &str| quorum.is_some_and(|quorum| quorum.is_reported && quorum.voters.contains(name));
-    problems.extend(upgrade::find(cluster.probes));
-    problems.extend(cluster.probes.iter().filter_map(failed_probe));
+    problems.extend(upgrade::find(&cluster.status.servers));
+    problems.extend(cluster.lines().filter_map(failed_request));
     let loading = cluster.loading();
     // If no server answers, the outage names them.
     if !loading.is_empty() && !cluster.answers.is_empty() {
@@ -68,15 +70,15 @@ fn is_named(problems: &[Problem], name: &str) -> bool {
     problems.iter().any(|problem| problem.servers.iter().any(|server| server == name))
 }
 
-/// Returns the problem of a server whose probe has shown why it does not respond.
-fn failed_probe(probe: &Probe<'_>) -> Option<Problem> {
-    let name = probe.name;
-    if let Some(how) = probe.wrong_address {
+/// Returns the problem of a server whose status request has shown why it does not respond.
+fn failed_request(line: &ServerLine) -> Option<Problem> {
+    let name = line.name.as_str();
+    if let (None, Some(how)) = (&line.own, &line.note) {
         let action = "wait until DNS is current, or correct its entry";
         return Some(Problem::new(ProblemKind::Address, &[name], format!("{name} is not reached, as {how}"), action));
     }
-    let refusal = probe.refusal?;
-    let (kind, what, action) = match probe.cause {
+    let refusal = line.error.as_ref()?;
+    let (kind, what, action) = match line.cause {
         Cause::OlderRelease | Cause::NewerRelease | Cause::AwaitsUpgrade => return None,
         Cause::CertificateExpired => {
             let action =
@@ -180,13 +182,18 @@ fn member(cluster: &Cluster<'_>, name: &str, should_vote: bool) -> Option<Proble
     Some(Problem::new(ProblemKind::Member, &[name], cause, action))
 }
 
+/// Returns whether a server's journal has damage that is not repaired.
+pub(super) fn has_damage(own: &ServerStatus) -> bool {
+    own.journal.is_some_and(|journal| journal.damaged_values > 0 || journal.damaged_files > 0)
+}
+
 fn disk(cluster: &Cluster<'_>, name: &str, own: &ServerStatus) -> Option<Problem> {
     let journal = own.journal?;
     let problem = |what, action| Problem::new(ProblemKind::Disk, &[name], format!("the disk of {name} {what}"), action);
     let record = cluster.record(name);
     let is_member = record.is_some_and(|record| cluster.views().iter().any(|view| view.is_member(record.id)));
     let detail = Some(if journal.is_tight && is_member { Detail::FullMember } else { Detail::LowDiskSpace });
-    if journal.damaged_values > 0 || journal.damaged_files > 0 {
+    if has_damage(own) {
         let cause = format!("the journal of {name} is damaged");
         Some(Problem::new(ProblemKind::Disk, &[name], cause, repair_action(cluster, name, own)))
     } else if journal.is_tight {
@@ -201,18 +208,14 @@ fn disk(cluster: &Cluster<'_>, name: &str, own: &ServerStatus) -> Option<Problem
     }
 }
 
-/// Returns the next step for a damaged journal. A repair may find no intact copy if the server is the only one, or not the only damaged one.
+/// Returns the next step for a damaged journal. A repair may find no intact copy if the server is not the only damaged one.
 fn repair_action(cluster: &Cluster<'_>, name: &str, own: &ServerStatus) -> &'static str {
     let has_damaged_file = |status: &ServerStatus| status.journal.is_some_and(|journal| journal.damaged_files > 0);
     let machine = cluster.machine(name);
-    let is_alone = cluster.record(name).is_some()
-        && cluster.records().all(|record| record.machine_name() == machine || record.is_witness());
     let is_another_damaged =
         cluster.answers.iter().any(|(other, status)| cluster.machine(other) != machine && has_damaged_file(status));
     if own.journal.is_some_and(|journal| journal.is_tight && journal.damaged_values == 0) {
         "keep it running, and delete objects or other files on its disk, because the repair needs space"
-    } else if has_damaged_file(own) && is_alone {
-        "keep it running, check its disk, and run the command that `star status` names"
     } else if has_damaged_file(own) && is_another_damaged {
         "keep all servers running for the repair; if it makes no progress, stop them, and `star restore` all journals into a new cluster"
     } else {
@@ -271,10 +274,7 @@ fn progress(cluster: &Cluster<'_>, name: &str, own: &ServerStatus) -> Option<Pro
         let action = "start it again once it has stopped";
         return Some(Problem::new(ProblemKind::Down, &[name], format!("{name} is stopping"), action));
     }
-    let is_ready = matches!(own.readiness(), Readiness::Ready { .. })
-        || cluster.probes.iter().any(|probe| probe.name == name && probe.is_ready)
-        || cluster.record(name).is_some_and(|record| is_spare(cluster, record));
-    if !is_ready {
+    if !matches!(own.readiness(), Readiness::Ready { .. }) {
         let action = cluster.note(name).unwrap_or_else(|| "wait until it has caught up".to_owned());
         let problem = Problem::new(ProblemKind::Joining, &[name], format!("{name} is still joining its stars"), action);
         let detail = cluster.warns_of(name, WarningKind::JoinStalled).then_some(Detail::JoinStalled);
@@ -286,20 +286,6 @@ fn progress(cluster: &Cluster<'_>, name: &str, own: &ServerStatus) -> Option<Pro
         format!("{name} reports a problem"),
         advice::rest_of_note(cluster, name)?,
     ))
-}
-
-/// Returns whether a server is in no star because the cluster, or its zone, has more servers than replicas.
-fn is_spare(cluster: &Cluster<'_>, record: &ServerRecord) -> bool {
-    // The views do not show whether a former member is about to return, so its own report decides.
-    let mut past = cluster.views().iter().flat_map(|view| &view.past);
-    if past.any(|past| past.members.contains(&record.id)) {
-        return false;
-    }
-    let most = |zone: Option<&str>| {
-        let peers = cluster.records().filter(|other| zone.is_none_or(|zone| other.zone_name() == zone));
-        peers.map(|other| cluster.memberships(other)).max()
-    };
-    cluster.memberships(record) == 0 && (most(None) == Some(1) || most(Some(record.zone_name())) == Some(1))
 }
 
 /// Returns a problem of the set of voters.

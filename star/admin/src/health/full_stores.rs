@@ -1,21 +1,18 @@
 //! Finds the servers whose stores refuse writes, for lack of memory or of entries for keys.
 
-use std::collections::BTreeMap;
-
 use star_core::{
-    health::{Problem, ProblemKind, list},
     planted::is_planted,
-    status::{ServerStatus, field},
-    storage::{PlacementStatus, StorageStatus},
+    status::{ServerStatus, list},
 };
 
-use super::ClusterStatus;
+use super::{Problem, ProblemKind};
+use crate::status::ClusterStatus;
 
 /// A store's reserve is an eighth of it, up to this size. Writes may be refused from twice the reserve on.
 const RESERVE_BYTES_MAX: u64 = 5 << 20;
 
 /// Returns the problems of the members whose stores are full.
-pub(super) fn find(cluster: &ClusterStatus, texts: &BTreeMap<String, String>) -> Vec<Problem> {
+pub(super) fn find(cluster: &ClusterStatus) -> Vec<Problem> {
     if is_planted("status-ignores-full-stores") {
         return Vec::new();
     }
@@ -25,15 +22,12 @@ pub(super) fn find(cluster: &ClusterStatus, texts: &BTreeMap<String, String>) ->
     // Small writes still succeed in a store that is close to its reserve.
     let has_refused = statuses().any(|own| own.counters.no_space > 0);
     let stays_full = is_planted("status-keeps-full-stores");
-    let lacks_memory = |own: &&ServerStatus| has_refused && (stays_full || is_memory_full(own, texts));
-    let lacks_entries = |own: &&ServerStatus| {
-        let placement = texts.get(&own.name).and_then(|text| field::<PlacementStatus>(text, PlacementStatus::FIELD));
-        placement.and_then(|placement| placement.space).is_some_and(|space| space.free.keys == 0)
-    };
-    let of_memory = problem(members().filter(lacks_memory), texts, "give the store more memory", |names| {
+    let lacks_memory = |own: &&ServerStatus| has_refused && (stays_full || is_memory_full(own));
+    let lacks_entries = |own: &&ServerStatus| own.placement.space.as_ref().is_some_and(|space| space.free.keys == 0);
+    let of_memory = problem(members().filter(lacks_memory), "give the store more memory", |names| {
         format!("the memory of {names} is full, and writes have been refused")
     });
-    let of_entries = problem(members().filter(lacks_entries), texts, "raise [store] entries_max", |names| {
+    let of_entries = problem(members().filter(lacks_entries), "raise [store] entries_max", |names| {
         format!("the store of {names} has no entries left, so new keys are refused")
     });
     of_memory.into_iter().chain(of_entries).collect()
@@ -41,29 +35,21 @@ pub(super) fn find(cluster: &ClusterStatus, texts: &BTreeMap<String, String>) ->
 
 fn problem<'a>(
     full: impl Iterator<Item = &'a ServerStatus>,
-    texts: &BTreeMap<String, String>,
     last_step: &str,
     cause: fn(String) -> String,
 ) -> Option<Problem> {
     let full: Vec<&ServerStatus> = full.collect();
     let names: Vec<&str> = full.iter().map(|own| own.name.as_str()).collect();
-    let first_step = if full.iter().any(|own| could_use_index(own, texts)) { "run `star index on`, " } else { "" };
+    // Only a server with a journal can have a key index.
+    let could_use_index = full.iter().any(|own| own.journal.is_some() && !own.storage.key_index.is_off_by_setting);
+    let first_step = if could_use_index { "run `star index on`, " } else { "" };
     let action = format!("{first_step}delete objects, or {last_step}");
     (!names.is_empty()).then(|| Problem::new(ProblemKind::StoreFull, &names, cause(list(&names)), action))
 }
 
-fn storage(own: &ServerStatus, texts: &BTreeMap<String, String>) -> Option<StorageStatus> {
-    texts.get(&own.name).and_then(|text| field::<StorageStatus>(text, StorageStatus::FIELD))
-}
-
-/// Only a server with a journal can have a key index.
-fn could_use_index(own: &ServerStatus, texts: &BTreeMap<String, String>) -> bool {
-    own.journal.is_some() && storage(own, texts).is_none_or(|storage| !storage.key_index.is_off_by_setting)
-}
-
-fn is_memory_full(own: &ServerStatus, texts: &BTreeMap<String, String>) -> bool {
+fn is_memory_full(own: &ServerStatus) -> bool {
     if own.journal.is_some() {
-        return storage(own, texts).is_some_and(|storage| storage.is_memory_full);
+        return own.storage.is_memory_full;
     }
     let capacity_bytes = own.store.capacity_bytes;
     capacity_bytes.saturating_sub(own.store.used_bytes) < 2 * (capacity_bytes / 8).min(RESERVE_BYTES_MAX)

@@ -1,25 +1,25 @@
 //! Detects servers that cannot work together, because their protocols differ.
 
-use super::{
-    Level, Probe, Problem, ProblemKind,
-    text::{list, plural},
-};
-use crate::{VERSION, network::Cause};
+use star_core::{VERSION, network::Cause, status::list};
+
+use super::{Level, Problem, ProblemKind, text::plural};
+use crate::status::ServerLine;
 
 /// Returns the problem of servers that have another protocol than this program, or wait for such servers.
-pub(super) fn find(probes: &[Probe<'_>]) -> Option<Problem> {
-    let with = |cause| probes.iter().filter(|probe| probe.cause == cause).map(|probe| probe.name).collect::<Vec<_>>();
+pub(super) fn find(lines: &[ServerLine]) -> Option<Problem> {
+    let with =
+        |cause| lines.iter().filter(|line| line.cause == cause).map(|line| line.name.as_str()).collect::<Vec<_>>();
     let (older, newer, waiting) = (with(Cause::OlderRelease), with(Cause::NewerRelease), with(Cause::AwaitsUpgrade));
     let run = |names: &[&str], release| {
         let verb = plural(names.len(), "runs", "run");
         format!("{} {verb} {release} release than this program (Star {VERSION})", list(names))
     };
-    let has_begun = !waiting.is_empty() || probes.iter().any(|probe| probe.status.is_some());
+    let has_begun = !waiting.is_empty() || lines.iter().any(|line| line.own.is_some());
     let (cause, action) = if !newer.is_empty() {
         (run(&newer, "a newer"), "upgrade this program, and every server that has its release".to_owned())
     } else if older.is_empty() {
-        let first = probes.iter().find(|probe| probe.cause == Cause::AwaitsUpgrade)?;
-        ("an upgrade is not finished".to_owned(), first.refusal?.to_owned())
+        let first = lines.iter().find(|line| line.cause == Cause::AwaitsUpgrade)?;
+        ("an upgrade is not finished".to_owned(), first.error.clone()?)
     } else if has_begun {
         let why = "servers with different protocols cannot work together";
         (run(&older, "an older"), format!("upgrade and restart {} now: {why}", list(&older)))

@@ -2,14 +2,17 @@
 
 mod slow;
 mod urgency;
+mod writes;
+
+use star_core::{
+    ids::{Epoch, Incarnation, ServerId, StarId},
+    status::{PlaneStatus, ServerStatus, StarStatus, WarningKind},
+    store::JournalUsage,
+    view::{ClusterState, Past, ServerRecord, Standing, View},
+};
 
 use super::*;
-use crate::{
-    ids::{Epoch, Incarnation, ServerId, StarId},
-    status::{PlaneStatus, StarStatus, WarningKind},
-    store::JournalUsage,
-    view::{ClusterState, ServerRecord, Standing, View},
-};
+use crate::status::{LOADING, ServerLine};
 
 /// A cluster under test. All servers respond with a lease until a method changes that.
 struct Case {
@@ -117,13 +120,26 @@ impl Case {
         self.status(name, |own| own.journal = Some(journal))
     }
 
-    fn probes(&self) -> Vec<Probe<'_>> {
-        self.statuses.iter().map(|(name, own)| Probe::new(name, own.as_ref())).collect()
+    /// Makes a server report that the planner has no star for it.
+    fn spare(self, name: &str) -> Self {
+        self.status(name, |own| own.placement.is_spare = true)
+    }
+
+    fn gathered(&self) -> ClusterStatus {
+        let line = |(name, own): (&String, &Option<ServerStatus>)| ServerLine {
+            own: own.clone(),
+            ..ServerLine::new(name.clone(), String::new(), "")
+        };
+        ClusterStatus { servers: self.statuses.iter().map(line).collect(), ..ClusterStatus::default() }
     }
 
     fn assess(&self) -> Assessment {
-        assess(&self.probes())
+        judge(&self.gathered())
     }
+}
+
+fn kinds(health: &Assessment) -> Vec<ProblemKind> {
+    health.problems.iter().map(|problem| problem.kind).collect()
 }
 
 #[test]
@@ -136,7 +152,7 @@ fn a_healthy_cluster_says_what_may_fail() {
         (three().voters_unknown(), 1, None, any_one),
         (five("a b c d e", &["a b c d e"]), 2, None, "5 servers are up, and any 2 of them may fail"),
         (five("a b c", &["a b c d e"]), 1, None, "5 servers are up, and any 1 of them may fail"),
-        (five("a b c d e", &["a b", "c d"]), 1, None, "5 servers are up, and any 1 of them may fail"),
+        (five("a b c d e", &["a b", "c d"]).spare("e"), 1, None, "5 servers are up, and any 1 of them may fail"),
         (five("", &["a b c d e"]), 4, None, "5 servers are up, and any 4 of them may fail"),
         (cluster("a", "a", &["a"]), 0, None, "1 server is up, but it must not fail, as it is the only one"),
         (cluster("a a.1", "a", &["a", "a.1"]), 0, None, "1 server is up, but it must not fail, as it is the only one"),
@@ -336,7 +352,10 @@ fn a_degraded_cluster_names_the_problem_and_the_next_step() {
 fn damage_that_may_have_no_intact_copy_names_the_restore() {
     let damaged = JournalUsage { damaged_files: 1, ..JournalUsage::default() };
     let only = cluster("a", "a", &["a"]).disk("a", damaged).assess().summary;
-    assert!(only.contains("keep it running, check its disk") && !only.contains("repair"), "{only}");
+    assert!(
+        only.contains("keep it running") && only.contains("`star backup saved.bak`") && !only.contains("repair"),
+        "{only}"
+    );
     let several = three().disk("a b", damaged).assess().summary;
     assert!(several.contains("for the repair; if it makes no progress, stop them, and `star restore`"), "{several}");
 
@@ -464,12 +483,10 @@ fn stale_and_foreign_responses_do_not_decide() {
 
 #[test]
 fn a_former_member_is_a_spare_only_if_it_says_so() {
-    let past = crate::view::Past { epoch: Epoch(0), members: (0..3).map(ServerId).collect() };
+    let past = Past { epoch: Epoch(0), members: (0..3).map(ServerId).collect() };
     let case = cluster("a b c", "a b c", &["a b"]).state(|state| state.stars[0].past = vec![past.clone()]);
-    let mut probes = case.probes();
-    assert!(assess(&probes).summary.starts_with("Degraded: c is still joining its stars"));
-    probes[2].is_ready = true;
-    assert_eq!(assess(&probes).level, Level::Ok);
+    assert!(case.assess().summary.starts_with("Degraded: c is still joining its stars"));
+    assert_eq!(case.spare("c").assess().level, Level::Ok);
 }
 
 #[test]
@@ -482,9 +499,9 @@ fn nobody_is_told_to_start_a_server_that_loads_its_journal() {
         (waits_for_c, "Unavailable: star 1 is waiting for c, which is starting", 2),
     ];
     for (case, cause, count) in table {
-        let mut probes = case.probes();
-        probes.iter_mut().for_each(|probe| probe.is_loading = probe.name == "c");
-        let health = assess(&probes);
+        let mut status = case.gathered();
+        status.servers.iter_mut().filter(|line| line.name == "c").for_each(|line| line.state = LOADING);
+        let health = judge(&status);
         assert!(health.summary.starts_with(&format!("{cause}; wait until the journal is loaded")), "{health:?}");
         assert_eq!(health.problems.len(), count, "{health:?}");
     }
@@ -492,10 +509,9 @@ fn nobody_is_told_to_start_a_server_that_loads_its_journal() {
 
 #[test]
 fn a_removed_store_file_is_a_problem() {
-    let case = three();
-    let mut probes = case.probes();
-    probes[1].has_lost_store = true;
-    assert!(assess(&probes).summary.starts_with("Degraded: the store file of b has been removed"));
+    let mut status = three().gathered();
+    status.servers[1].has_lost_store = true;
+    assert!(judge(&status).summary.starts_with("Degraded: the store file of b has been removed"));
 }
 
 /// Checks the promise against its definition: all sets of failed servers, for all placements of one star.

@@ -1,7 +1,9 @@
 //! Finds what an operator should change although no request suffers. Most remedies are a rolling restart, which waits for a healthy cluster.
 
-use super::{Problem, ProblemKind, cluster::Cluster, copies, text::list};
-use crate::status::{ServerStatus, Warning, WarningKind};
+use star_core::status::{ServerStatus, Warning, WarningKind, list};
+
+use super::{Problem, ProblemKind, cluster::Cluster, copies, replicas};
+use crate::status::security::expiring_certificates;
 
 pub(super) fn find(cluster: &Cluster<'_>) -> Vec<Problem> {
     let mut advice = lost_stores(cluster, |own| own.journal.is_some());
@@ -15,6 +17,9 @@ pub(super) fn find(cluster: &Cluster<'_>) -> Vec<Problem> {
     }
     advice.extend(journals_in_memory(cluster));
     advice.extend(copies::one_copy(cluster));
+    advice.extend(cluster.status.storage.maintenance_advice());
+    advice.extend(replicas::few_servers(cluster));
+    advice.extend(expiring_certificates(&cluster.status.servers));
     advice
 }
 
@@ -29,19 +34,12 @@ fn journals_in_memory(cluster: &Cluster<'_>) -> Option<Problem> {
     Some(Problem::new(ProblemKind::JournalInMemory, &names, cause, action))
 }
 
-impl ServerStatus {
-    /// Returns whether the server has registered with a journal on a memory file system.
-    pub fn has_journal_in_memory(&self) -> bool {
-        self.journal.is_some() && self.record().is_some_and(|record| record.journals && !record.durable)
-    }
-}
-
 /// Returns the removed store files of the chosen servers. Without a journal, that file is the only thing that outlasts a stop.
 pub(super) fn lost_stores(cluster: &Cluster<'_>, is_chosen: fn(&ServerStatus) -> bool) -> Vec<Problem> {
-    let probes = cluster.probes.iter().filter(|probe| probe.has_lost_store && probe.status.is_some_and(is_chosen));
-    let problems = probes.map(|probe| {
-        let cause = format!("the store file of {} has been removed", probe.name);
-        Problem::new(ProblemKind::StoreFile, &[probe.name], cause, "restart the servers one at a time")
+    let lines = cluster.lines().filter(|line| line.has_lost_store && line.own.as_ref().is_some_and(is_chosen));
+    let problems = lines.map(|line| {
+        let cause = format!("the store file of {} has been removed", line.name);
+        Problem::new(ProblemKind::StoreFile, &[&line.name], cause, "restart the servers one at a time")
     });
     problems.collect()
 }

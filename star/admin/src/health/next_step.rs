@@ -1,42 +1,111 @@
-//! Names the next command after damage to a journal, ready to paste.
+//! Replaces the advice for a problem where more is known of its cause. After damage it names the next command, ready to paste.
 
 use star_core::{
     ClusterState, StarId, View,
     damage::{JournalFindings, shell_quoted},
-    health::{Assessment, Detail, Problem, ProblemKind},
     status::WarningKind,
     storage::{DiskState, DiskStatus},
 };
 
-use super::{ClusterStatus, newest, storage::Storage};
+use super::{Detail, Level, Problem, ProblemKind, cluster::Cluster, faults::has_damage, upgrade};
 
+/// A part of the error with which a removed server exits.
+const REMOVED: &str = "was removed from the cluster";
 const SAVED: &str = "saved.bak";
 const AFTER_LOGGED_IO_ERROR: &str = "If its log shows an I/O error, check the disk and restart first";
 const AFTER_IO_ERROR: &str =
     "its disk has returned an I/O error, and the data may be intact. Check the disk, and restart the server first";
 const KEEPS_FILES: &str = "That serves what is readable, and keeps the damaged files. Then restore your latest backup";
 
-/// Replaces the advice for damaged journals. `star` is the program with the flags that lead to this cluster.
-pub fn name_next_steps(health: &mut Assessment, cluster: &ClusterStatus, storage: &Storage, star: &str) {
-    if let mut action @ Some(_) = for_lost_control_plane(cluster, storage, star) {
-        return health.replace_advice(|_| action.take());
+/// Improves the actions of the sorted problems. Each step may replace the advice of those before it.
+pub(super) fn improve(cluster: &Cluster<'_>, problems: &mut [Problem]) {
+    explain_outage_by_address(problems);
+    upgrade::explain_outage(problems);
+    let serves = problems.iter().all(|problem| problem.kind.level() != Level::Unavailable);
+    replace(problems, |problem| for_storage(cluster, problem, serves));
+    let star = cluster.status.program.as_deref().unwrap_or("star");
+    if let Some(action) = for_lost_control_plane(cluster, star)
+        && let Some(worst) = problems.first_mut()
+    {
+        worst.action = action;
+    } else if let Some(state) = cluster.state {
+        let advisor = Advisor { cluster, state, star };
+        replace(problems, |problem| match problem.kind {
+            ProblemKind::Unserved => advisor.for_blocked_stars(problem),
+            ProblemKind::Disk => {
+                advisor.for_damaged_journal(problem).map(|action| advisor.after_io_error(problem, action))
+            }
+            _ => None,
+        });
     }
-    let Some(state) = newest(&cluster.servers) else { return };
-    let advisor = Advisor { cluster, state, storage, star };
-    health.replace_advice(|problem| match problem.kind {
-        ProblemKind::Unserved => advisor.for_blocked_stars(problem),
-        ProblemKind::Disk => advisor.for_damaged_journal(problem).map(|action| advisor.after_io_error(problem, action)),
+    replace(problems, |problem| for_stopped_servers(cluster, problem));
+}
+
+fn replace(problems: &mut [Problem], advise: impl Fn(&Problem) -> Option<String>) {
+    for problem in problems {
+        if let Some(action) = advise(problem) {
+            problem.action = action;
+        }
+    }
+}
+
+/// Replaces the advice for an outage if names lead to the wrong servers or to none. Those servers may well run.
+fn explain_outage_by_address(problems: &mut [Problem]) {
+    let address = problems.iter().find(|problem| problem.kind == ProblemKind::Address).map(ToString::to_string);
+    let is_total = |kind| matches!(kind, ProblemKind::NoAnswer | ProblemKind::NoMajority | ProblemKind::NoControlPlane);
+    if let Some((outage, address)) = problems.first_mut().filter(|problem| is_total(problem.kind)).zip(address) {
+        outage.action = address;
+    }
+}
+
+/// Returns the advice for a problem whose cause is announced maintenance, a data disk, or a lack of space.
+fn for_storage(cluster: &Cluster<'_>, problem: &Problem, serves: bool) -> Option<String> {
+    let storage = &cluster.status.storage;
+    match problem.kind {
+        ProblemKind::Down if serves && storage.is_planned(problem) => Some("that is planned maintenance".to_owned()),
+        ProblemKind::Disk => {
+            let lacks_space = matches!(problem.detail, Some(Detail::LowDiskSpace | Detail::FullMember));
+            storage.disk_advice(problem.servers.first()?, lacks_space, &problem.action)
+        }
+        ProblemKind::Joining if storage.moves.copies == 0 => {
+            let waiting = storage.moves.waiting.iter().find(|waiting| problem.servers.contains(&waiting.server));
+            waiting.map(|waiting| format!("they do not fit: {}", waiting.advice()))
+        }
         _ => None,
-    });
+    }
+}
+
+/// Returns better advice than to start a server, if it has exited with an error or belongs to `star s3 --single`.
+fn for_stopped_servers(cluster: &Cluster<'_>, problem: &Problem) -> Option<String> {
+    let is_total = problem.kind == ProblemKind::NoAnswer;
+    let (removed, others): (Vec<_>, Vec<_>) = cluster
+        .lines()
+        .filter(|line| line.own.is_none() && (is_total || problem.servers.contains(&line.name)))
+        .partition(|line| line.exit_error.as_ref().is_some_and(|error| error.contains(REMOVED)));
+    // Undoing a removal needs a running cluster.
+    let candidates = if others.is_empty() { &removed } else { &others };
+    if let Some((name, error)) = candidates.iter().find_map(|line| Some((&line.name, line.exit_error.as_ref()?))) {
+        return Some(format!("{name} has exited with an error: {error}"));
+    }
+    if let Some(removed) = removed.first().filter(|_| problem.kind == ProblemKind::NoMajority) {
+        let names: Vec<&str> = others.iter().map(|line| line.name.as_str()).collect();
+        return Some(format!(
+            "start {}: {} was removed, so the servers that respond may be outdated. After a permanent loss, see `star server recover`",
+            names.join(" and "),
+            removed.name
+        ));
+    }
+    let directory = cluster.status.single_directory.as_ref().filter(|_| is_total && problem.servers.is_empty())?;
+    Some(format!("start it with `star s3 --single --data {directory}`, and your usual flags"))
 }
 
 /// Returns the advice for the only server, if its control directory is lost or older than its journal.
-fn for_lost_control_plane(cluster: &ClusterStatus, storage: &Storage, star: &str) -> Option<String> {
-    let [server] = &cluster.servers[..] else { return None };
-    let plane = server.own.as_ref()?.plane.as_ref().filter(|plane| plane.backend == "embedded")?;
-    plane.warns_of(WarningKind::LostState).then_some(())?;
+fn for_lost_control_plane(cluster: &Cluster<'_>, star: &str) -> Option<String> {
+    let [server] = &cluster.status.servers[..] else { return None };
+    let own = server.own.as_ref()?;
+    own.plane.as_ref().filter(|plane| plane.backend == "embedded" && plane.warns_of(WarningKind::LostState))?;
     let name = &server.name;
-    let start = storage.findings.get(name)?.start_command.as_ref()?;
+    let start = own.storage.findings.start_command.as_ref()?;
     let step = if start.contains(" --single ") {
         format!("`{start} --repair`")
     } else {
@@ -48,17 +117,21 @@ fn for_lost_control_plane(cluster: &ClusterStatus, storage: &Storage, star: &str
     ))
 }
 
+/// Finds the next command after damage. `star` is the program with the flags that lead to this cluster.
 struct Advisor<'a> {
-    cluster: &'a ClusterStatus,
+    cluster: &'a Cluster<'a>,
     state: &'a ClusterState,
-    storage: &'a Storage,
     star: &'a str,
 }
 
 impl Advisor<'_> {
     fn findings(&self, name: &str) -> Option<&JournalFindings> {
         // A server without a journal reports none.
-        self.storage.findings.get(name).filter(|findings| !findings.directory.is_empty())
+        Some(&self.cluster.answers.get(name)?.storage.findings).filter(|findings| !findings.directory.is_empty())
+    }
+
+    fn disks(&self, name: &str) -> &[DiskStatus] {
+        self.cluster.answers.get(name).map_or(&[], |own| &own.storage.disks)
     }
 
     fn machine<'n>(&'n self, name: &'n str) -> &'n str {
@@ -98,8 +171,7 @@ impl Advisor<'_> {
 
     /// Returns the advice for a write thread that lacks a data disk. That comes before any loss is accepted.
     fn for_failed_disk(&self, name: &str) -> Option<String> {
-        let disks = self.storage.disks_of_threads.get(name)?;
-        let DiskStatus { directory, .. } = disks.iter().find(|disk| disk.state == DiskState::Failed)?;
+        let DiskStatus { directory, .. } = self.disks(name).iter().find(|disk| disk.state == DiskState::Failed)?;
         let (star, machine, disk) = (self.star, self.machine(name), shell_quoted(directory));
         Some(format!(
             "{machine} cannot use its disk {directory}. Mount the newest copies of that disk and of the journal, and restart the server. \
@@ -178,12 +250,11 @@ impl Advisor<'_> {
     /// Returns the advice on the original of a copied data disk, which comes before a restore.
     fn for_copied_disks(&self, name: &str) -> String {
         let copies = self.findings(name).map_or_default(|findings| findings.unused_copies.join(" and "));
-        let has_data_disks = self.storage.disks_of_threads.get(name).is_some_and(|disks| disks.len() > 1);
         if !copies.is_empty() {
             format!(
                 "keep {copies} mounted: the server repairs values from that unused copy of its disk. If some stay damaged, "
             )
-        } else if has_data_disks {
+        } else if self.disks(name).len() > 1 {
             "if a data disk was copied, mount the original at a path in data_directories, and restart the server. Otherwise ".to_owned()
         } else {
             String::new()
@@ -192,13 +263,12 @@ impl Advisor<'_> {
 
     fn for_damaged_journal(&self, problem: &Problem) -> Option<String> {
         let name = problem.servers.first()?.as_str();
-        let own = self.cluster.servers.iter().find(|line| line.name == name)?.own.as_ref()?;
-        let journal = own.journal.filter(|journal| journal.damaged_values + journal.damaged_files > 0)?;
+        let journal = self.cluster.answers.get(name).filter(|own| has_damage(own))?.journal?;
         if self.blocked().any(|(view, _)| self.last_holders(view).any(|holder| holder == name)) {
             return Some("follow the advice for the stars that are not served".to_owned());
         }
         // A failed data disk has its own advice, which may lose nothing.
-        if self.storage.disks_of_threads.get(name)?.iter().any(|disk| disk.state == DiskState::Failed) {
+        if self.disks(name).iter().any(|disk| disk.state == DiskState::Failed) {
             return None;
         }
         let damaged = self.damaged_indexes(name);
@@ -238,7 +308,7 @@ impl Advisor<'_> {
     }
 
     fn damaged_indexes(&self, name: &str) -> &[StarId] {
-        self.storage.key_indexes.get(name).map_or(&[], |index| &index.damaged_stars)
+        self.cluster.answers.get(name).map_or(&[], |own| &own.storage.key_index.damaged_stars)
     }
 
     fn is_damaged_everywhere(&self, star: StarId) -> bool {

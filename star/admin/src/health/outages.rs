@@ -2,13 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use star_core::{StarId, View, status::list};
+
 use super::{
     Detail, Problem, ProblemKind,
     cluster::Cluster,
     quorum::Quorum,
-    text::{self, MAY_HANG, WAIT_FOR_JOURNAL, are_starting, list, plural},
+    text::{self, MAY_HANG, WAIT_FOR_JOURNAL, are_starting, plural},
 };
-use crate::{ids::StarId, view::View};
+use crate::status::LOADING;
 
 /// Returns the causes of an outage; nothing if every star is served.
 pub(super) fn find(cluster: &Cluster<'_>, quorum: Option<&Quorum<'_>>) -> Vec<Problem> {
@@ -30,7 +32,7 @@ fn no_answer(cluster: &Cluster<'_>) -> Problem {
     let loading = cluster.loading();
     let (cause, action) = if loading.is_empty() {
         ("no server answers".to_owned(), "start the servers, or check their addresses".to_owned())
-    } else if cluster.probes.iter().all(|probe| probe.is_loading) {
+    } else if cluster.lines().all(|line| line.state == LOADING) {
         (are_starting(&loading), WAIT_FOR_JOURNAL.to_owned())
     } else {
         (
@@ -74,7 +76,7 @@ fn no_majority(cluster: &Cluster<'_>, quorum: &Quorum<'_>) -> Option<Problem> {
     let working = quorum.voters.len() - missing.len();
     let needed = quorum.majority().saturating_sub(working);
     // Without the cluster's state, the other voters' addresses are unknown, so they may not have been probed.
-    let were_probed = cluster.state.is_some() || cluster.probes.len() >= total;
+    let were_probed = cluster.state.is_some() || cluster.lines().len() >= total;
     // A lease shows that there was a majority a moment ago. The voters may only be unreachable from here.
     if needed == 0 || cluster.has_any_lease() || !were_probed {
         return None;

@@ -1,14 +1,13 @@
 //! The kinds of problems, and what an operator is told about one.
 //!
-//! To add a problem, add a [`ProblemKind`], and detect it in `faults.rs`. If [`crate::status::ServerStatus`] lacks the facts, detect it in
-//! `status::judge` of `star-admin` instead.
+//! To add a problem, add a [`ProblemKind`], and detect it in a function that [`super::judge`] calls.
 
 use std::{cmp::Reverse, fmt};
 
 use serde::Serialize;
+use star_core::StarId;
 
 use super::Level;
-use crate::ids::StarId;
 
 /// The class of a [`Problem`]. Its name in `snake_case` is its label in JSON.
 ///
@@ -55,7 +54,7 @@ pub enum ProblemKind {
     Keys,
     /// A server's name resolves to another server.
     Address,
-    /// A server's store has no memory or no entries left, and refuses writes. `star-admin` detects this.
+    /// A server's store has no memory or no entries left, and refuses writes.
     StoreFull,
     /// Stars have too few replicas, although the cluster has enough servers.
     FewReplicas,
@@ -75,7 +74,7 @@ pub enum ProblemKind {
     ShortLease,
     /// Advice: the servers' clocks differ.
     Clock,
-    /// A server refuses most of its clients' writes as `OVERLOADED`. `star-admin` detects this.
+    /// A server refuses most of its clients' writes as `OVERLOADED`.
     Overloaded,
     /// Servers have another protocol than this program, or wait for servers that have.
     Upgrade,
@@ -85,68 +84,41 @@ pub enum ProblemKind {
     BelowMinCopies,
     /// Advice: shards have lost their other members, and acknowledge writes on one disk.
     OneCopy,
-}
-
-/// What ends a problem.
-#[derive(PartialEq, Eq)]
-enum Remedy {
-    Operator,
-    Waiting,
+    /// Writes fail or wait, and no other problem says why.
+    Stalled,
+    /// A server has all the connections that it allows, and refuses new clients.
+    ConnectionLimit,
+    /// The last comparison has found objects that differ between the replicas of a shard.
+    ReplicasDiffer,
 }
 
 impl ProblemKind {
-    fn properties(self) -> (Level, Remedy) {
+    /// Returns the level of a cluster that has this problem.
+    pub fn level(self) -> Level {
         match self {
-            Self::Starting => (Level::Unavailable, Remedy::Waiting),
-            Self::NoAnswer | Self::NoMajority | Self::NoControlPlane | Self::Unserved => {
-                (Level::Unavailable, Remedy::Operator)
+            Self::NoAnswer | Self::Starting | Self::NoMajority | Self::NoControlPlane | Self::Unserved => {
+                Level::Unavailable
             }
-            Self::Joining => (Level::Degraded, Remedy::Waiting),
-            Self::Down
-            | Self::Blocked
-            | Self::Silent
-            | Self::OtherCluster
-            | Self::Member
-            | Self::Disk
-            | Self::StoreFile
-            | Self::NoLease
-            | Self::Link
-            | Self::OneVoter
-            | Self::Warning
-            | Self::Keys
-            | Self::Address
-            | Self::StoreFull
-            | Self::FewReplicas
-            | Self::BelowMinCopies
-            | Self::Slow
-            | Self::Demoted
-            | Self::Gateway
-            | Self::Overloaded
-            | Self::Upgrade => (Level::Degraded, Remedy::Operator),
             Self::Certificate
             | Self::Maintenance
             | Self::FewServers
             | Self::OneCopy
             | Self::ShortLease
             | Self::Clock
-            | Self::JournalInMemory => (Level::Ok, Remedy::Operator),
+            | Self::JournalInMemory => Level::Ok,
+            _ => Level::Degraded,
         }
-    }
-
-    /// Returns the level of a cluster that has this problem.
-    pub fn level(self) -> Level {
-        self.properties().0
     }
 
     /// Returns whether this problem usually ends without an operator.
     pub fn is_transient(self) -> bool {
-        self.properties().1 == Remedy::Waiting
+        matches!(self, Self::Starting | Self::Joining)
     }
 }
 
 /// What clients notice of a problem in a cluster that serves all stars, the worst first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Impact {
+pub(super) enum Impact {
     WritesFail,
     GatewayFails,
     WritesWait,
@@ -163,7 +135,7 @@ pub enum Detail {
     FullMember,
     /// A join makes no progress.
     JoinStalled,
-    /// The advice is [`crate::ClusterState::why_blocked`] of this star.
+    /// The advice is [`star_core::ClusterState::why_blocked`] of this star.
     Blocked(StarId),
 }
 
@@ -191,13 +163,19 @@ impl Problem {
         Self { kind, servers, cause: cause.into(), action, detail: None }
     }
 
-    fn impact(&self) -> Impact {
+    pub(super) fn impact(&self) -> Impact {
         match (self.kind, self.detail) {
-            (ProblemKind::StoreFull | ProblemKind::Upgrade | ProblemKind::BelowMinCopies, _)
+            (
+                ProblemKind::StoreFull
+                | ProblemKind::Upgrade
+                | ProblemKind::BelowMinCopies
+                | ProblemKind::ConnectionLimit,
+                _,
+            )
             | (_, Some(Detail::FullMember)) => Impact::WritesFail,
             (ProblemKind::Gateway, _) => Impact::GatewayFails,
             // Clients retry after `OVERLOADED`. A slow server may be its cause, and comes first.
-            (ProblemKind::Slow | ProblemKind::Overloaded, _) => Impact::WritesWait,
+            (ProblemKind::Slow | ProblemKind::Overloaded | ProblemKind::Stalled, _) => Impact::WritesWait,
             _ => Impact::Unnoticed,
         }
     }

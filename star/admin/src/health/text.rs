@@ -1,9 +1,10 @@
 //! Builds the summary sentence, and the phrases that problems share.
 
-use std::{collections::BTreeSet, fmt::Display};
+use std::collections::BTreeSet;
+
+use star_core::{StarId, status::list, view::Standing};
 
 use super::{Level, Problem, ProblemKind, cluster::Cluster, quorum::Quorum, tolerance::Tolerance};
-use crate::{ids::StarId, view::Standing};
 
 /// A sentence counts stars instead of listing them if there are more than this.
 const STARS_LISTED_MAX: usize = 8;
@@ -32,7 +33,18 @@ pub(super) fn summary(
     if problem.kind.level() == Level::Unavailable {
         return format!("Unavailable: {problem}.");
     }
-    if problem.kind == ProblemKind::Slow {
+    // These are no failures of servers, so it does not matter how many more may fail.
+    if matches!(
+        problem.kind,
+        ProblemKind::Slow
+            | ProblemKind::Stalled
+            | ProblemKind::Overloaded
+            | ProblemKind::ConnectionLimit
+            | ProblemKind::StoreFull
+            | ProblemKind::Gateway
+            | ProblemKind::FewReplicas
+            | ProblemKind::ReplicasDiffer
+    ) {
         return format!("Degraded: {problem}.");
     }
     let margin = match tolerance.servers {
@@ -86,15 +98,6 @@ fn drains(cluster: &Cluster<'_>, quorum: Option<&Quorum<'_>>) -> String {
 
 pub(super) fn plural<T>(count: usize, one: T, many: T) -> T {
     if count == 1 { one } else { many }
-}
-
-/// Formats a list: `a`, `a and b`, `a, b and c`.
-pub fn list(items: impl IntoIterator<Item = impl Display>) -> String {
-    let items: Vec<String> = items.into_iter().map(|item| item.to_string()).collect();
-    match items.as_slice() {
-        [first @ .., last] if !first.is_empty() => format!("{} and {last}", first.join(", ")),
-        _ => items.concat(),
-    }
 }
 
 /// Formats the cause for servers that are loading their journals.

@@ -1,10 +1,12 @@
 //! Tests of servers that delay writes, and of demoted ones.
 
-use super::*;
-use crate::view::{
+use star_core::view::{
     Impairment,
-    Symptom::{self, Flapping, Slow},
+    Symptom::{self, Flapping, Overdue, Slow},
 };
+
+use super::*;
+use crate::status::SILENT;
 
 impl Case {
     /// Makes each of the servers `reporters` report the server `other`.
@@ -23,11 +25,9 @@ impl Case {
 
     /// Judges the cluster as if the requests to all servers without a status had timed out.
     fn assess_with_timeouts(&self) -> Assessment {
-        let mut probes = self.probes();
-        for probe in &mut probes {
-            probe.has_timed_out = probe.status.is_none();
-        }
-        assess(&probes)
+        let mut status = self.gathered();
+        status.servers.iter_mut().filter(|line| line.own.is_none()).for_each(|line| line.state = SILENT);
+        judge(&status)
     }
 }
 
@@ -35,55 +35,39 @@ fn c_demoted(symptom: Symptom) -> Case {
     without_c().report("a b", "c", symptom).state(|state| state.servers[2].set_demoted(true))
 }
 
-fn kinds(health: &Assessment) -> Vec<ProblemKind> {
-    health.problems.iter().map(|problem| problem.kind).collect()
-}
-
 #[test]
-fn a_reported_server_is_named_with_the_reason_why_it_is_not_demoted() {
-    let reported = || three().report("a b", "c", Slow);
-    let by_both = "which is slow, as a and b report";
-    let table = [
-        (reported().impair("a", Impairment::DemotionOff), by_both, "[replication] demote_slow_servers is false"),
-        (three().report("a", "c", Slow), "which is slow, as a reports", "only a reports it so far. If no other"),
-        (
-            cluster("a c", "a", &["a c"]).report("a", "c", Flapping).no_lease("c"),
-            "which keeps losing its lease, as a reports",
-            "its stars would keep too few replicas",
-        ),
-    ];
-    for (case, symptom, why) in table {
-        let health = case.assess_with_timeouts();
-        assert!(
-            health.summary.starts_with(&format!("Degraded: writes wait for c, {symptom}; check its")),
-            "{health:?}"
-        );
-        assert!(health.summary.contains(&format!("It is not demoted, because {why}")), "{health:?}");
-        assert_eq!(kinds(&health), [ProblemKind::Slow], "{health:?}");
-    }
-}
-
-#[test]
-fn a_server_that_all_peers_report_is_about_to_be_demoted() {
+fn a_reported_server_is_named_with_its_symptom_and_the_conditions_of_a_demotion() {
+    const IF_ENOUGH: &str = "It is demoted if enough peers report it and enough copies remain";
     let reported = || three().report("a b", "c", Slow);
     let threads = cluster("a a.1 b b.1 c c.1", "a b c", &["a b c", "a.1 b.1 c.1"]);
-    for case in
-        [reported(), reported().report("c", "a", Slow), reported().down("c"), threads.report("a.1 b.1", "c.1", Slow)]
-    {
+    let by_both = "is slow, as a and b report; check its CPU load";
+    let table = [
+        (reported(), by_both, IF_ENOUGH),
+        (reported().report("c", "a", Slow), by_both, IF_ENOUGH),
+        (reported().down("c"), by_both, IF_ENOUGH),
+        (threads.report("a.1 b.1", "c.1", Slow), by_both, IF_ENOUGH),
+        (
+            reported().impair("a", Impairment::DemotionOff),
+            by_both,
+            "It is not demoted, because [replication] demote_slow_servers is false",
+        ),
+        (three().report("a", "c", Slow), "is slow, as a reports; check its CPU load", IF_ENOUGH),
+        (
+            three().report("a", "c", Overdue),
+            "does not acknowledge writes in time, as a reports; check its network for packet loss or a wrong MTU",
+            IF_ENOUGH,
+        ),
+        (
+            cluster("a c", "a", &["a c"]).report("a", "c", Flapping).no_lease("c"),
+            "keeps losing its lease, as a reports; check its CPU load",
+            IF_ENOUGH,
+        ),
+    ];
+    for (case, symptom, demotion) in table {
         let health = case.assess_with_timeouts();
-        let start = "Degraded: writes wait for c, which is slow, as a and b report; check its";
-        assert!(health.summary.starts_with(start), "{health:?}");
-        assert!(health.summary.contains("It is about to be demoted"), "{health:?}");
+        assert!(health.summary.starts_with(&format!("Degraded: writes wait for c, which {symptom}")), "{health:?}");
+        assert!(health.summary.contains(demotion) && health.summary.contains("`star server drain c`"), "{health:?}");
         assert_eq!(kinds(&health), [ProblemKind::Slow], "{health:?}");
-    }
-}
-
-#[test]
-fn no_demotion_is_announced_without_both_majorities() {
-    let five = |members: &str| cluster("a b c d e", "a b c d e", &[members]).report("a b", "c", Slow);
-    for case in [five("a b c d e"), five("a b c").down("d e")] {
-        let health = case.assess();
-        assert!(health.summary.contains("It is not demoted, because that needs a majority"), "{health:?}");
     }
 }
 
@@ -116,6 +100,7 @@ fn a_demoted_server_is_called_nothing_else() {
         (c_demoted(Slow), "is slow"),
         (c_demoted(Slow).down("c"), "is slow"),
         (c_demoted(Slow).impair("c", Impairment::Disk).disk("c", JournalUsage::default()), "is slow"),
+        (c_demoted(Overdue), "does not acknowledge writes in time"),
         (c_demoted(Flapping).no_lease("c"), "keeps losing its lease"),
     ];
     for (case, why) in table {
@@ -130,7 +115,7 @@ fn a_demoted_server_is_called_nothing_else() {
 fn a_slow_server_outranks_one_that_is_down() {
     let health = cluster("a b c", "a b c", &["b c"]).report("b", "c", Slow).down("a").assess();
     assert_eq!(kinds(&health), [ProblemKind::Slow, ProblemKind::Down]);
-    assert!(health.summary.contains("too few replicas. Start any server that is down"), "{health:?}");
+    assert!(health.summary.contains("so start any server that is down"), "{health:?}");
 }
 
 #[test]

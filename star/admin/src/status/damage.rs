@@ -1,12 +1,11 @@
-//! The health section of `star status`: stars (shards) that are not served, and the damage, repairs and scrub passes of each server's
-//! journal (write-ahead log).
+//! The shards that are not served, and the damage, repairs and scrub passes of each server's journal (write-ahead log).
 
 use std::{fmt, time::Duration};
 
 use serde::Serialize;
 use star_core::store::JournalUsage;
 
-use super::{ClusterStatus, newest_views};
+use super::{ClusterStatus, newest};
 use crate::format;
 
 const NEVER_SERVED: &str = "no server has been assigned yet. Start the cluster's other servers";
@@ -14,7 +13,7 @@ const WAITING: &str = "the servers that last held the data are down or still rec
 
 /// The fields that `star status --json` has beside those of [`ClusterStatus`].
 #[derive(Debug, Serialize)]
-pub struct Health {
+pub struct Damage {
     unserved: Vec<Unserved>,
     journals: Vec<JournalHealth>,
 }
@@ -40,11 +39,13 @@ struct JournalHealth {
     scrub_age_s: Option<u64>,
 }
 
-impl Health {
+impl Damage {
     /// Collects it from the servers' statuses.
     pub fn of(cluster: &ClusterStatus) -> Self {
         let mut unserved = Vec::<Unserved>::new();
-        for (state, view) in newest_views(&cluster.servers).filter(|(_, view)| view.members.is_empty()) {
+        let views =
+            newest(&cluster.servers).into_iter().flat_map(|state| state.stars.iter().map(move |view| (state, view)));
+        for (state, view) in views.filter(|(_, view)| view.members.is_empty()) {
             let lost = view.is_lost();
             let reason = state.why_blocked(view).unwrap_or_else(|| if lost { WAITING } else { NEVER_SERVED }.into());
             match unserved.iter_mut().find(|group| group.reason == reason) {
@@ -62,10 +63,10 @@ impl Health {
         self.unserved.iter().any(|group| group.lost)
     }
 
-    /// Returns the text form, with the most urgent lines last.
-    pub fn lines(&self) -> Vec<String> {
+    /// Returns the text form, with the most urgent lines last. The scrub passes are details.
+    pub fn lines(&self, has_details: bool) -> Vec<String> {
         let mut lines = Vec::new();
-        if !self.journals.is_empty() {
+        if has_details && !self.journals.is_empty() {
             let passes: Vec<String> = self.journals.iter().map(JournalHealth::last_scrub).collect();
             lines.push(format!("last scrub pass: {}", passes.join(", ")));
         }
@@ -120,7 +121,9 @@ mod tests {
         let damaged =
             JournalUsage { damaged_values: 2, repairs: 3, scrub_passes: 1, scrub_age_s: 61, ..JournalUsage::default() };
         let journals = vec![JournalHealth::new("a", JournalUsage::default()), JournalHealth::new("b", damaged)];
-        let lines = Health { unserved: Vec::new(), journals }.lines();
+        let damage = Damage { unserved: Vec::new(), journals };
+        let lines = damage.lines(true);
+        assert_eq!(damage.lines(false), lines[1..]);
         assert_eq!(lines.len(), 3, "{lines:?}");
         assert_eq!(lines[0], "last scrub pass: a none yet, b 1m 1s ago");
         assert!(lines[1].starts_with("b: repairs since it started: 3."), "{lines:?}");

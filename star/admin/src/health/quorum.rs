@@ -2,8 +2,9 @@
 
 use std::collections::BTreeSet;
 
+use star_core::view::Standing;
+
 use super::cluster::Cluster;
-use crate::view::Standing;
 
 /// The voters of the embedded control plane.
 pub(super) struct Quorum<'a> {

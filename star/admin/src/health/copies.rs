@@ -2,15 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use super::{
-    Problem, ProblemKind,
-    cluster::Cluster,
-    text::{list, stars_are},
-};
-use crate::{
-    ids::{ServerId, StarId},
-    view::{ServerRecord, View},
-};
+use star_core::{ServerId, ServerRecord, StarId, View, status::list};
+
+use super::{Problem, ProblemKind, cluster::Cluster, text::stars_are};
 
 /// Returns the problem of served shards that refuse writes.
 pub(super) fn below_minimum(cluster: &Cluster<'_>) -> Option<Problem> {
