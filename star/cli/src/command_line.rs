@@ -27,6 +27,7 @@ use crate::{
         repo::RepoArgs,
         restore::RestoreArgs,
         s3::S3Args,
+        scrub,
         serve::ServeArgs,
         server::ServerArgs,
         set::SetArgs,
@@ -124,8 +125,11 @@ pub(crate) enum Command {
     Cache(CacheArgs),
     /// Store models, and load them into Triton
     Model(ModelArgs),
-    /// Show the state of the servers and the stars (shards)
+    /// Show whether all is well, what to do next, and the servers
     Status(StatusArgs),
+    /// Compare the replicas of all shards, and repair a copy that the majority proves wrong
+    #[command(after_help = scrub::HELP)]
+    Scrub,
     /// Print the effective configuration, with a comment for every setting
     Config(ConfigArgs),
     /// Back up the objects of a running cluster to a file or a repository

@@ -51,6 +51,7 @@ mod restarts;
 mod restore_journal;
 mod s3_command;
 mod salvage;
+mod scrub;
 mod server;
 mod server_add;
 mod settings;

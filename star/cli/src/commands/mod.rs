@@ -20,6 +20,7 @@ pub(crate) mod model;
 pub(crate) mod repo;
 pub(crate) mod restore;
 pub(crate) mod s3;
+pub(crate) mod scrub;
 pub(crate) mod serve;
 pub(crate) mod server;
 pub(crate) mod set;
@@ -63,6 +64,7 @@ pub(crate) fn run(cli: Cli) -> CliResult {
         Command::Cache(args) => cache::run(&global, &args),
         Command::Model(args) => model::run(&global, &args),
         Command::Status(args) => status::run(&global, &args),
+        Command::Scrub => scrub::run(&global),
         Command::Store(args) => store::run(&global, &args),
         Command::Backup(args) => backup::run(&global, &args),
         Command::Restore(args) => restore::run(&global, &args),
