@@ -150,7 +150,7 @@ mod tests {
             learners: Vec::new(),
         };
         let stars = stars.iter().map(line).collect();
-        ClusterStatus { servers: Vec::new(), stars, arriving: Vec::new(), plane: None }
+        ClusterStatus { stars, ..ClusterStatus::default() }
     }
 
     #[test]
