@@ -133,6 +133,14 @@ groups:
           summary: Cluster {{ $labels.cluster }} does not serve {{ $value }} of its stars
           description: Requests for their keys fail. `star status` names the cause and the next step.
 
+      - alert: StarWritesStalled
+        expr: max by (cluster) (star_oldest_write_seconds) > 5
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: Writes of {{ $labels.cluster }} do not commit
+          description: Run `star status`. Check the network between the servers, and their disks.
+
       - alert: StarDegraded
         expr: >-
           max by (cluster) (star_cluster_health{level="degraded"}) == 1

@@ -62,10 +62,27 @@ def test_a_paused_leader_of_the_control_plane(star: Deployment) -> None:
     prometheus.await_firing(f"StarServerDown {leader}", f"StarTargetDown {leader}", "StarOneFailureFromOutage")
 
 
+def test_writes_that_wait_for_a_paused_server(star: Deployment) -> None:
+    star.configure("ab", lease_ms=120_000)
+    prometheus = Prometheus(star, LONG_INTERVAL_S)
+    star.start("ab")
+    prometheus.await_healthy()
+    prometheus.await_silent("StarWritesStalled")
+    star.pause("b")
+    with ThreadPoolExecutor() as pool:
+        write = pool.submit(star.ask, "a", {"type": "SET", "key": "key", "value": "value"})
+        try:
+            prometheus.await_firing("StarWritesStalled")
+        finally:
+            star.resume("b")
+    assert json.loads(write.result())["status"] == "OK"
+    prometheus.await_silent("StarWritesStalled")
+
+
 @pytest.mark.timed
 def test_a_slow_server(star: Deployment) -> None:
     def write() -> None:
-        # Servers probe each other only while writes flow.
+        # Servers probe each other only while writes are late.
         while not is_done.wait(0.05):
             star.ask("a", {"type": "SET", "key": "key", "value": "value"})
 

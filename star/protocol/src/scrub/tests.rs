@@ -77,7 +77,8 @@ fn a_member_that_lacks_or_alters_an_object_is_outvoted() {
 
 #[test]
 fn nothing_is_repaired_if_that_could_lose_an_object() {
-    let faults: [(u16, fn(&mut Cluster), u64); 4] = [
+    type Fault = fn(&mut Cluster);
+    let faults: [(u16, Fault, u64); 4] = [
         (2, |cluster| plant(cluster, 1, KEY, None), 1),
         (3, |cluster| plant(cluster, 1, "only here", Some((1, b"v"))), 1),
         (3, |cluster| plant(cluster, 1, KEY, Some((2, b"newer"))), 1),
