@@ -49,7 +49,9 @@ const QUEUE_MAX: Duration = Duration::from_secs(3);
 const PAYLOAD_EVERY: u64 = 8;
 const PAYLOAD_BYTES: usize = 4 << 10;
 /// A payload of this size also finds a thin link. To a distant peer it would take several round trips.
-const PAYLOAD_BYTES_MAX: usize = 64 << 10;
+const LOCAL_PAYLOAD_BYTES: usize = 64 << 10;
+/// The link to a demoted peer is idle, and may pass a short burst at full speed.
+const PAYLOAD_BYTES_MAX: usize = 128 << 10;
 /// The most probes that wait for a sync. Further ones get no reply.
 const WAITING_MAX: usize = 4096;
 /// A server that sends or receives this much of a copy in one interval has a busy disk for a good reason. Demoting it would end the copy.
@@ -236,9 +238,12 @@ impl Probes {
                 let sample = Sample { round_trip: silence, is_behind_values, is_unanswered: true, ..Sample::default() };
                 self.delays.record(*id, peer.incarnation, sample);
             }
-            // Fast commits prove that no member's link is thin.
-            let may_be_thin = !self.delays.is_distant(*id) && (peer.is_reported || !progress.is_fast());
-            let bytes = if may_be_thin { PAYLOAD_BYTES_MAX } else { PAYLOAD_BYTES };
+            let bytes = match (self.delays.is_distant(*id), peer.is_reported) {
+                (false, true) => PAYLOAD_BYTES_MAX,
+                // Fast commits prove that no member's link is thin.
+                (false, false) if !progress.is_fast() => LOCAL_PAYLOAD_BYTES,
+                _ => PAYLOAD_BYTES,
+            };
             let has_payload = self.rounds.is_multiple_of(PAYLOAD_EVERY) && silence <= SILENT_AFTER;
             payloads.push((*id, if has_payload { bytes } else { 0 }));
         }

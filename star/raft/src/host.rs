@@ -22,6 +22,7 @@ use tracing::{Instrument, error, info_span};
 use crate::{
     contacts::Obstacle,
     door::{Answers, Door},
+    large_calls::SMALL_CALL_BYTES_MAX,
     life::{Current, Life, STOP_LIMIT, unfinished},
     options::{Member, RaftOptions, StartError},
     store::{self, encoded},
@@ -258,7 +259,23 @@ impl Carrier for LocalFirst {
         let named = self.host.0.current.id_for_calls().map(|id| encoded(&Envelope::ForPlane(id, &call)).into());
         let call = named.unwrap_or(call);
         if addr != self.addr {
-            return self.carrier.exchange(addr, call, limit);
+            let service = self.host.0.current.service().filter(|_| call.len() > SMALL_CALL_BYTES_MAX);
+            let Some(calls) = service.map(|service| Arc::clone(&service.large_calls)) else {
+                return self.carrier.exchange(addr, call, limit);
+            };
+            let carried = if calls.on_call(PlaneClock::now(), addr, limit) {
+                self.carrier.exchange_separately(addr, call, limit)
+            } else {
+                self.carrier.exchange(addr, call, limit)
+            };
+            return Box::pin(async move {
+                let result = carried.await;
+                // A handshake has large packets too.
+                if !matches!(result, Err(CarryError::NoAnswer(..) | CarryError::NotSent(Cause::TimedOut, _))) {
+                    calls.on_response(PlaneClock::now(), addr);
+                }
+                result
+            });
         }
         let answer = self.host.handle(call);
         Box::pin(async move {

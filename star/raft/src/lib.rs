@@ -33,6 +33,7 @@ pub mod door;
 mod election;
 pub mod founding;
 mod host;
+mod large_calls;
 mod leadership;
 mod life;
 pub mod links;

@@ -24,6 +24,7 @@ use tokio::sync::Semaphore;
 use crate::{
     door::Answers,
     election::{self, Election},
+    large_calls::LargeCalls,
     leadership::{self, Rounds},
     membership::discovery::{self, Findings},
     network::{ENTRIES_BYTES_MAX, Network},
@@ -57,6 +58,7 @@ pub(crate) struct Service {
     pub(crate) election: Election,
     pub(crate) ticker: Ticker,
     pub(crate) rounds: Rounds,
+    pub(crate) large_calls: Arc<LargeCalls>,
     pub(crate) calls: Semaphore,
     pub(crate) watches: Semaphore,
 }
@@ -118,6 +120,7 @@ impl Service {
             options,
             identity,
             findings,
+            large_calls: Arc::default(),
             election,
             ticker: Ticker::default(),
             rounds: Rounds::default(),

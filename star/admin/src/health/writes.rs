@@ -43,7 +43,12 @@ pub(super) fn stalled(cluster: &Cluster<'_>, known: &[Problem]) -> Option<Proble
     if known.iter().any(affects_writes) || has_failed_member || is_ignored {
         return None;
     }
-    let ages = cluster.answers.iter().map(|(name, own)| (*name, own.oldest_write_ms()));
+    // A server without a lease may not know that it was removed, and keeps its old writes.
+    let ages = cluster
+        .answers
+        .iter()
+        .filter(|(name, _)| cluster.has_lease(name))
+        .map(|(name, own)| (*name, own.oldest_write_ms()));
     let old = ages.filter(|(_, age_ms)| *age_ms >= STALLED_AFTER_MS);
     let failed = &cluster.status.failed_test_writes;
     let why = match old.clone().map(|(_, age_ms)| age_ms).max() {

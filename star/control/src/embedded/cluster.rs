@@ -90,6 +90,11 @@ pub trait Carrier: Debug + Send + Sync + 'static {
     /// Sends `call`, an encoded [`Envelope`], to the member at `addr`, and waits at most `limit` for the answer.
     fn exchange<'a>(&'a self, addr: &'a str, call: Bytes, limit: Duration) -> Carried<'a>;
 
+    /// Like [`Self::exchange`], on a second connection. A call that is stuck there delays no other.
+    fn exchange_separately<'a>(&'a self, addr: &'a str, call: Bytes, limit: Duration) -> Carried<'a> {
+        self.exchange(addr, call, limit)
+    }
+
     /// Sends a call whose response is not needed, if that is possible at once. Returns whether it did.
     fn send_one_way(&self, _addr: &str, _call: &Bytes) -> bool {
         false
@@ -110,11 +115,11 @@ const NAMED_MAX: usize = 5;
 /// How many addresses a client remembers.
 const ADDRESSES_MAX: usize = 4096;
 
-/// Brings calls over TCP, in `Control` frames. One connection for each address; they live on the runtime that uses them.
+/// Brings calls over TCP, in `Control` frames. Up to two connections for each address; they live on the runtime that uses them.
 #[derive(Debug)]
 pub struct TcpCarrier {
     /// By the address of their server, with the time of their creation.
-    clients: DashMap<String, (TcpClient, Time)>,
+    clients: DashMap<String, ([TcpClient; 2], Time)>,
     options: ClientOptions,
 }
 
@@ -136,18 +141,17 @@ impl TcpCarrier {
         Self { clients: DashMap::new(), options }
     }
 
-    fn client(&self, addr: &str) -> TcpClient {
-        if let Some(client) = self.clients.get(addr) {
-            return client.0.clone();
+    /// Returns the client of the usual connection, or of the second one. Each connects at its first call.
+    fn client(&self, addr: &str, is_separate: bool) -> TcpClient {
+        let index = usize::from(is_separate);
+        if let Some(clients) = self.clients.get(addr) {
+            return clients.0[index].clone();
         }
-        let new = || (TcpClient::new(addr.to_owned(), self.options.clone()), PlaneClock::now());
-        self.clients.entry(addr.to_owned()).or_insert_with(new).0.clone()
+        let new = || ([(); 2].map(|()| TcpClient::new(addr.to_owned(), self.options.clone())), PlaneClock::now());
+        self.clients.entry(addr.to_owned()).or_insert_with(new).0[index].clone()
     }
-}
 
-impl Carrier for TcpCarrier {
-    fn exchange<'a>(&'a self, addr: &'a str, call: Bytes, limit: Duration) -> Carried<'a> {
-        let client = self.client(addr);
+    fn carry<'a>(&'a self, client: TcpClient, addr: &'a str, call: Bytes, limit: Duration) -> Carried<'a> {
         Box::pin(async move {
             match client.exchange_within(FrameKind::Control, &call, Bytes::new(), limit).await {
                 Ok((FrameKind::ControlAnswer, header, _)) => Ok(header),
@@ -176,9 +180,19 @@ impl Carrier for TcpCarrier {
             }
         })
     }
+}
+
+impl Carrier for TcpCarrier {
+    fn exchange<'a>(&'a self, addr: &'a str, call: Bytes, limit: Duration) -> Carried<'a> {
+        self.carry(self.client(addr, false), addr, call, limit)
+    }
+
+    fn exchange_separately<'a>(&'a self, addr: &'a str, call: Bytes, limit: Duration) -> Carried<'a> {
+        self.carry(self.client(addr, true), addr, call, limit)
+    }
 
     fn send_one_way(&self, addr: &str, call: &Bytes) -> bool {
-        self.client(addr).send_one_way(FrameKind::Control, call)
+        self.client(addr, false).send_one_way(FrameKind::Control, call)
     }
 
     fn on_wrong_peer(&self, addr: &str) {

@@ -21,7 +21,7 @@ use super::{LeaseConfig, LeaseKeeper, LeaseState};
 
 /// The most requests that are under way at one time.
 const UNDER_WAY_MAX: usize = 8;
-/// For how long a server asks for a lease that does not count, if that is more than two leases.
+/// For how long a server asks for a lease that does not count, if that is more than a lease.
 const PATIENCE_MIN: Duration = Duration::from_secs(2);
 
 /// What the plane is asked.
@@ -109,7 +109,7 @@ impl LeaseRequests {
         if matches!(self.keeper.state(now), LeaseState::Holding { .. }) {
             self.worked_at = Some(now);
         }
-        if self.worked_at.is_some_and(|at| now.since(at) > PATIENCE_MIN.max(2 * self.config.ttl)) {
+        if self.worked_at.is_some_and(|at| now.since(at) > PATIENCE_MIN.max(self.config.ttl)) {
             let at = if is_reading { now + self.config.look_every() } else { self.read_at };
             return if now >= at { LeaseDue::Ask(LeaseRequest::ReadViews) } else { LeaseDue::Wait(at) };
         }

@@ -82,7 +82,7 @@ pub(super) async fn supervise(service: &Service) {
         } else if expects_calls && is_unreachable && step_down(service).await {
             let addr = service.options.own_addr();
             warn!(%addr, "this server has stepped down as the control plane's leader, because most voters cannot reach it. \
-                          Check DNS and the firewall");
+                          Check DNS, the firewall and the MTU");
             return;
         }
     }

@@ -40,6 +40,9 @@ pub(crate) struct Announcement {
     pub(crate) ttl: Duration,
     /// The address of the Raft leader, which may be its own.
     pub(crate) leader: Option<String>,
+    /// The addresses to which its large calls keep timing out.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) cannot_write_to: Vec<String>,
 }
 
 impl Announcement {

@@ -87,7 +87,8 @@ pub(crate) fn respond(service: &Service, request: &[u8]) -> Vec<u8> {
     match json::parse(request, json::DOCUMENT_VALUES_MAX) {
         Ok(Request::Announce { from, to }) => {
             receive(service, &from, to.as_ref() == Some(&service.options.me));
-            if from.identity == service.identity && from.store != service.seat.store {
+            let can_write = !from.cannot_write_to.iter().any(|addr| addr == service.options.own_addr());
+            if from.identity == service.identity && from.store != service.seat.store && can_write {
                 service.network.contacts.on_call(PlaneClock::now(), from.store);
             }
             to_json(&announcement(service))
@@ -110,6 +111,7 @@ pub(crate) fn announcement(service: &Service) -> Announcement {
         addr: options.own_addr().to_owned(),
         ttl: options.ttl_max,
         leader: if service.leads().is_ok() { Some(options.own_addr().to_owned()) } else { service.leader_addr() },
+        cannot_write_to: service.large_calls.failing(PlaneClock::now()),
     }
 }
 

@@ -33,6 +33,8 @@ pub(crate) struct State {
     pub(crate) blocked: BTreeSet<(usize, usize)>,
     /// The first member's calls reach the second, but the responses are lost.
     pub(crate) lost_responses: BTreeSet<(usize, usize)>,
+    /// The member that gets no call of over 1,400 bytes.
+    pub(crate) has_wrong_mtu: Option<usize>,
     /// By the lower member and the higher.
     pub(crate) round_trips: BTreeMap<(usize, usize), Duration>,
     /// A planted bug: a connection to the wrong peer stays open.
@@ -118,6 +120,9 @@ impl Dialer {
             self.peer(connection).ok_or_else(|| CarryError::NoAnswer(Cause::Other, format!("{addr}: connection reset")))
         };
         let to = peer()?.member;
+        if call.len() > 1400 && self.network.lock().has_wrong_mtu == Some(to) {
+            pending::<()>().await;
+        }
         self.transmit(to, false).await;
         // A paused member executes the call later, although the caller has given up.
         let response = tokio::spawn(peer()?.host.handle(call)).await.expect("a task");

@@ -37,6 +37,18 @@ fn a_reported_leader_hands_over_and_is_not_elected_again() {
 }
 
 #[test]
+fn a_leader_that_gets_no_large_call_of_most_voters_steps_down() {
+    let mut world = without_clients();
+    let sick = leader(&world);
+    world.network.lock().has_wrong_mtu = Some(sick);
+    world.write_large_document((sick + 1) % 3);
+    world.run(seconds(10));
+    assert_eq!(world.leader(), Some(sick), "the fault may be that of the one voter");
+    world.write_large_document((sick + 2) % 3);
+    expect_other_leader(&mut world, sick, 6);
+}
+
+#[test]
 fn a_leader_whose_server_hangs_hands_over_once_the_others_are_a_majority() {
     let mut world = without_clients();
     let sick = leader(&world);

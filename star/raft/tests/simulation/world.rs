@@ -188,6 +188,16 @@ impl World {
         });
     }
 
+    /// Has a member try to write a large document, until that gets a response.
+    pub(crate) fn write_large_document(&self, member: usize) {
+        let process = self.machines[member].process.as_ref().expect("it runs");
+        let plane = process.host.client_through(self.network.carrier(member), ClusterTimes::for_leases(self.ttl));
+        process.runtime.spawn(async move {
+            let write = || plane.compare_and_set("large", star_control::Revision::ABSENT, vec![0; 2000].into(), &[]);
+            while write().await.is_err() {}
+        });
+    }
+
     /// Ends a process at once. Writes that its disk still delays are lost.
     pub(crate) fn kill(&mut self, member: usize) {
         self.network.lock().listeners.retain(|_, listener| listener.member != member);
