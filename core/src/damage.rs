@@ -67,6 +67,8 @@ pub struct JournalFindings {
 pub struct CopyReport {
     /// The shards of which it is a member with a damaged key index or an outvoted copy, in their epochs. It leaves them, and keeps its other shards.
     pub damaged_copies: Vec<(StarId, Epoch)>,
+    /// The shards that it leads, and whose replicas differed in the last comparison.
+    pub differing: Vec<StarId>,
     /// See [`ServerRecord::has_damage`].
     pub has_damage: bool,
     /// Where its log of each shard ends. Empty without a journal.

@@ -141,7 +141,9 @@ fn shards_and_lines_that_only_inform_need_a_flag() {
     for words in ["leads stars", "control plane: embedded", "last backup"] {
         assert!(plain.contains(words) && details.contains(words), "{words}: {plain}{details}");
     }
-    for words in ["epoch", "reader threads", "memory of a", "last scrub pass", "last comparison", "usable space"] {
+    for words in
+        ["epoch", "reader threads", "memory of a", "last check of the journal", "last comparison", "usable space"]
+    {
         assert!(!plain.contains(words) && details.contains(words), "{words}: {plain}{details}");
     }
 }

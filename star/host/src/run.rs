@@ -140,6 +140,7 @@ impl Run {
             // The ends of the logs change with every write, and must not wake the agent.
             report_copies.send_if_modified(|copies| {
                 let before = std::mem::replace(copies, protocol.copy_report());
+                log_copies(&before, copies);
                 before.has_damage != copies.has_damage || before.damaged_copies != copies.damaged_copies
             });
             send_if_changed(&advance, protocol.may_advance());
@@ -415,6 +416,17 @@ fn tell_of_slow_links(known: &mut Vec<ServerId>, now: Vec<ServerId>) {
         info!(%server, "the link from this server is in use again");
     }
     *known = now;
+}
+
+/// Logs each shard once whose replicas differ, and each copy that this server must replace.
+fn log_copies(before: &CopyReport, copies: &CopyReport) {
+    for shard in copies.differing.iter().filter(|star| !before.differing.contains(star)) {
+        warn!(%shard, "the replicas of a shard differ. `star scrub` names the keys, unless a repair has ended that");
+    }
+    let is_new = |star: &StarId| before.damaged_copies.iter().all(|(known, _)| known != star);
+    for shard in copies.damaged_copies.iter().map(|(star, _)| *star).filter(is_new) {
+        warn!(%shard, "this copy of a shard differs from the majority or has a damaged key index, and must be copied again");
+    }
 }
 
 /// Logs each new cause and each restart once.

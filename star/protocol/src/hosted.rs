@@ -70,6 +70,7 @@ impl<S: Store + 'static> Hosted for StarNode<S> {
         let journal = self.store.journal_usage();
         CopyReport {
             damaged_copies: memberships.map(|replica| (replica.star, replica.view.epoch)).collect(),
+            differing: self.replicas.iter().filter(|it| it.scrub.has_differences()).map(|it| it.star).collect(),
             has_damage: journal.is_some_and(|journal| journal.damaged_values + journal.damaged_files > 0),
             log_ends: journal.iter().flat_map(|_| &self.replicas).map(Replica::log_end).collect(),
         }

@@ -52,6 +52,8 @@ const PAYLOAD_BYTES: usize = 4 << 10;
 const LOCAL_PAYLOAD_BYTES: usize = 64 << 10;
 /// The link to a demoted peer is idle, and may pass a short burst at full speed.
 const PAYLOAD_BYTES_MAX: usize = 128 << 10;
+/// A server that has had no lease for this long is cut off itself, and what it has measured says nothing about its peers.
+const CUT_OFF_AFTER: Duration = Duration::from_secs(3);
 /// The most probes that wait for a sync. Further ones get no reply.
 const WAITING_MAX: usize = 4096;
 /// A server that sends or receives this much of a copy in one interval has a busy disk for a good reason. Demoting it would end the copy.
@@ -103,6 +105,8 @@ pub(crate) struct Probes {
     delayed_until: Time,
     asked_until: Time,
     new_peers_until: Time,
+    /// The last tick with a lease.
+    leased_at: Time,
     next_at: Time,
     rounds: u64,
     /// The journal's last batch at the last probe.
@@ -184,6 +188,21 @@ impl Probes {
     /// Returns whether large values may delay a peer's replies. Those that crawl over a local link excuse nothing.
     fn is_behind_values(&self, now: Time, peer: ServerId, progress: &CommitProgress) -> bool {
         now < self.bulk_until && (self.delays.is_distant(peer) || progress.is_explained_by_load(false))
+    }
+
+    /// Returns whether this server is cut off. It then forgets all delays, and measures the distances again when it is back.
+    fn is_cut_off(&mut self, now: Time, has_lease: bool) -> bool {
+        if has_lease {
+            self.leased_at = now;
+        }
+        let is_cut_off = now.since(self.leased_at) > CUT_OFF_AFTER;
+        if is_cut_off {
+            self.delays = Delays::default();
+            self.peers.values_mut().for_each(|peer| peer.unanswered_since = None);
+            self.new_peers_until = now + PROBE_NEW_PEERS;
+            self.ticked_at = None;
+        }
+        is_cut_off
     }
 
     /// Records by how much the next tick is late, and returns the longest delay that a probe may just have met.
@@ -288,9 +307,12 @@ impl<S: Store> StarNode<S> {
 
     /// Measures the progress of commits, and sends the probes that are due. Runs with each tick.
     pub(crate) fn send_probes<E: Effects<Message>>(&mut self, effects: &mut E) {
-        let Shared { now, probes, progress, cluster, counters, .. } = &mut self.shared;
+        let Shared { now, probes, progress, cluster, counters, lease_until, .. } = &mut self.shared;
         let now = *now;
         let Some(cluster) = cluster.as_deref().filter(|_| self.config.probes_peers) else { return };
+        if probes.is_cut_off(now, now < *lease_until) {
+            return *progress = CommitProgress::default();
+        }
         progress.on_tick(now, &self.config, &self.replicas, |peer| probes.delays.is_distant(peer));
         probes.delays.on_tick(now, |one, other| cluster.share_machine(one, other));
         if !probes.on_tick(now, counters.committed, progress.oldest_age()) {

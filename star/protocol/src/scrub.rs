@@ -195,6 +195,10 @@ impl Scrub {
         self.pass = None;
     }
 
+    pub(crate) fn has_differences(&self) -> bool {
+        self.last.as_ref().is_some_and(|(findings, _)| findings.differences > 0)
+    }
+
     /// Returns the state at the leader. Only `names_keys` adds keys to it, because any client may ask for a status.
     pub(crate) fn status(&self, now: Time, names_keys: bool) -> ScrubStatus {
         let last = self.last.as_ref().map(|(findings, _)| findings);

@@ -68,7 +68,7 @@ impl Damage {
         let mut lines = Vec::new();
         if has_details && !self.journals.is_empty() {
             let passes: Vec<String> = self.journals.iter().map(JournalHealth::last_scrub).collect();
-            lines.push(format!("last scrub pass: {}", passes.join(", ")));
+            lines.push(format!("last check of the journal: {}", passes.join(", ")));
         }
         for JournalHealth { server, damaged_values, damaged_files, repairs, .. } in &self.journals {
             if *repairs > 0 {
@@ -125,7 +125,7 @@ mod tests {
         let lines = damage.lines(true);
         assert_eq!(damage.lines(false), lines[1..]);
         assert_eq!(lines.len(), 3, "{lines:?}");
-        assert_eq!(lines[0], "last scrub pass: a none yet, b 1m 1s ago");
+        assert_eq!(lines[0], "last check of the journal: a none yet, b 1m 1s ago");
         assert!(lines[1].starts_with("b: repairs since it started: 3."), "{lines:?}");
         assert!(lines[2].starts_with("b: its journal has 2 damaged values and 0 damaged files."), "{lines:?}");
     }

@@ -27,12 +27,12 @@ use crate::{
 };
 
 pub(crate) const HELP: &str = "\
-Clients may keep writing. If a majority shows that one member's copy is wrong, that member leaves the shard, copies it again and
-rejoins. Other differences are only reported. With keys, the command needs the key folder or an admin key.
+Clients may keep writing. If one member lacks objects that a majority has, or has older or altered ones, it copies the shard
+again. Other differences are only reported. With keys, the command needs the key folder or an admin key.
 Exit code: 0 if all replicas are equal in the end, and otherwise 1.";
 
-const NEXT_STEP: &str = "Take a backup. Then write or delete these keys again, which makes all replicas equal, or replace the server \
-                         that is wrong. Run `star scrub` again, because it names at most ten keys of a shard.";
+const NEXT_STEP: &str = "A JSON GET returns the copy of the server that it is sent to. Write or delete each of these keys again, which \
+                         makes all replicas equal. Then run `star scrub` again.";
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -172,7 +172,10 @@ async fn compare(global: &GlobalArgs, config: &Config) -> Result<Outcome, CliErr
             let round = Round { state, clients: clients.collect(), progress: &progress };
             try_join_all(shards.iter_mut().zip(&state.stars).map(|(shard, view)| shard.advance(view, &round))).await?;
             if shards.iter().all(|shard| shard.is_done) {
-                return Ok(Outcome { state: state.clone(), shards, repaired: repairs_between(&first, &cluster) });
+                let absent = state.data_servers().filter(|server| !round.clients.contains_key(&server.id));
+                let absent = absent.map(|server| server.name.clone()).collect();
+                let repaired = repairs_between(&first, &cluster);
+                return Ok(Outcome { state: state.clone(), shards, repaired, absent });
             }
         }
         let done = shards.iter().filter(|shard| shard.is_done).count() as u64;
@@ -207,6 +210,8 @@ struct Outcome {
     /// In the order of their numbers.
     shards: Vec<Shard>,
     repaired: BTreeMap<String, u64>,
+    /// The servers that did not answer.
+    absent: Vec<String>,
 }
 
 impl Outcome {
@@ -244,6 +249,7 @@ impl Outcome {
             "objects": self.objects(),
             "differences": self.differences(),
             "repaired": self.repaired,
+            "absent": self.absent,
             "shards": shards,
         })
     }
@@ -270,11 +276,14 @@ impl Outcome {
         if alone > 0 {
             lines.push(format!("There is nothing to compare in {} with only one member.", counted(alone, "shard")));
         }
+        lines
+            .extend(self.absent.iter().map(|name| format!("{name} does not answer, so its copies were not compared.")));
         if self.differences() > 0 {
             lines.push(NEXT_STEP.to_owned());
         } else if compared > 0 {
             let objects = output::objects(self.objects());
-            lines.push(format!("All replicas are equal: {objects} in {}.", counted(compared, "shard")));
+            let which = if self.absent.is_empty() { "All" } else { "The other" };
+            lines.push(format!("{which} replicas are equal: {objects} in {}.", counted(compared, "shard")));
         }
         lines
     }
@@ -297,9 +306,11 @@ mod tests {
             state: ClusterState { servers, ..ClusterState::new("test", 0) },
             shards: vec![Shard { members: 2, scrub, ..Shard::default() }],
             repaired: BTreeMap::new(),
+            absent: vec!["c".into()],
         };
         let example = r#"  "x\n": version 3 at a, missing at b"#;
-        assert_eq!(outcome.lines(), ["The replicas of shard 0 differ in 1 object:", example, NEXT_STEP]);
+        let absent = "c does not answer, so its copies were not compared.";
+        assert_eq!(outcome.lines(), ["The replicas of shard 0 differ in 1 object:", example, absent, NEXT_STEP]);
         let json = outcome.to_json();
         assert_eq!(json["status"], "DIFFERENT");
         assert_eq!(json["shards"][0]["examples"], json!([{"key": "x\n", "versions": {"a": 3, "b": null}}]));

@@ -3,7 +3,7 @@
 use star_core::protocol::{Input, TICK_MS};
 
 use super::*;
-use crate::{Body, Message, test_cluster::Cluster};
+use crate::{Body, Control, Message, test_cluster::Cluster};
 
 const MTU: usize = 1400;
 const VALUE_BYTES: usize = 4000;
@@ -88,6 +88,16 @@ fn followers_report_a_leader_that_answers_probes_and_orders_nothing() {
     (1..3).for_each(|origin| cluster.write(origin, 1));
     let reports = run(&mut cluster, 13, |_, to, message| to == 0 && !is_probe(message));
     assert_eq!(reports, [vec![], vec![(0, Symptom::Slow)], vec![(0, Symptom::Slow)]]);
+}
+
+#[test]
+fn a_server_that_has_lost_its_lease_blames_nobody() {
+    let mut cluster = cluster();
+    let drops = |from, to, _: &Message| (from, to) == (0, 2);
+    cluster.write(2, 1);
+    assert_eq!(run(&mut cluster, 12, drops)[2], [(0, Symptom::Slow)]);
+    cluster.turn(2, vec![Input::Control(Control::Lease { until: Time::ZERO })]);
+    assert_eq!(run(&mut cluster, 4, drops)[2], []);
 }
 
 #[test]
