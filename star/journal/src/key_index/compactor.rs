@@ -202,8 +202,10 @@ impl IndexTree {
         let _writing = self.writing.read();
         let now = Clock.now();
         let is_due = stepped.is_some() || now >= self.schedule.lock().next_copy;
+        // A journal that closes needs the copy too, because dropping the index removes the merged tables.
+        let is_removed = self.is_closed.load(Relaxed) && !self.path.exists();
         // It logs a failure. The merged tables may then stay until a later call.
-        if is_due && !self.is_closed.load(Relaxed) && (self.copy_manifest().is_err() || self.copied.lock().is_none()) {
+        if is_due && !is_removed && (self.copy_manifest().is_err() || self.copied.lock().is_none()) {
             self.schedule.lock().next_copy = now + RETRY_PAUSE;
         }
         self.measure();

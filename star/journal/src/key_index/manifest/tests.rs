@@ -1,5 +1,7 @@
 //! Tests of the states between a change of the manifest and its copy.
 
+use std::sync::atomic::Ordering::Relaxed;
+
 use star_core::{StarId, Version, store::StoredEncoding};
 use tempfile::TempDir;
 
@@ -169,4 +171,19 @@ fn planted_bugs_are_found() {
         let report = String::from_utf8(output.unwrap().stdout).unwrap();
         assert!(report.contains("0 passed; 1 failed"), "{bug}: {report}");
     }
+}
+
+#[test]
+fn a_step_that_ends_while_the_journal_closes_replaces_the_copy() {
+    let (_directory, index) = with_flushes(2);
+    let entries: u64 = index.tree.current_version().iter_tables().map(|table| table.metadata.item_count).sum();
+    let close_after_last_entry = || {
+        index.is_closed.store(index.compacted_entries.load(Relaxed) == entries, Relaxed);
+        Ok(())
+    };
+    index.request_compaction(1);
+    assert!(index.compact(Effort::Necessary, &|| u64::MAX, &close_after_last_entry).is_some());
+    assert!(index.is_closed.load(Relaxed));
+    assert_eq!(count_tables(&index), 1);
+    assert_eq!(version_without_manifest(&index).unwrap(), 2);
 }
