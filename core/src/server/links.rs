@@ -32,7 +32,7 @@ const BACKOFF_MAX: Duration = Duration::from_millis(500);
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// A server closes a link that is meant for another. One that lasts this long has been accepted.
 const ACCEPTED_AFTER: Duration = Duration::from_secs(1);
-/// After this many shorter links in a row, the peer counts as unreachable.
+/// After this many shorter links in a row, without a response to their greetings, the peer counts as unreachable.
 const REJECTIONS_MAX: u32 = 3;
 /// How long bytes may stay unacknowledged by the other machine until the link counts as broken. Long, because a program
 /// that reads nothing for so long breaks it too; that costs a new connection, and what was under way is said again.
@@ -106,12 +106,18 @@ async fn keep_linked<P: Protocol + 'static>(shared: Rc<Shared<P>>, server: Serve
                     backoff = BACKOFF_MIN;
                     shared.state.borrow_mut().reach.linked(server);
                 }
-                let mut link = pin!(serve_link(&shared, server, &addr, stream));
+                let is_accepted = Cell::new(false);
+                let mut link = pin!(serve_link(&shared, server, &addr, stream, &is_accepted));
                 if timeout(ACCEPTED_AFTER, &mut link).await.is_err() {
                     rejections = 0;
                     backoff = BACKOFF_MIN;
                     shared.state.borrow_mut().reach.linked(server);
                     link.await;
+                } else if is_accepted.get() {
+                    // The network has ended it. Commits show whose fault that is, while either end would report the other.
+                    rejections = 0;
+                    backoff = BACKOFF_MIN;
+                    shared.state.borrow_mut().reach.linked(server);
                 } else {
                     rejections = rejections.saturating_add(1);
                     if rejections >= REJECTIONS_MAX {
@@ -145,8 +151,14 @@ fn limit_unacknowledged(stream: impl AsFd) -> std::io::Result<()> {
     Ok(set_tcp_user_timeout(stream, UNACKNOWLEDGED_MAX.as_millis() as u32)?)
 }
 
-/// Uses a link until it breaks.
-async fn serve_link<P: Protocol + 'static>(shared: &Rc<Shared<P>>, server: ServerId, addr: &str, stream: Stream) {
+/// Uses a link until it breaks. Sets `is_accepted` once a greeting proves that the dialed process is the right server.
+async fn serve_link<P: Protocol + 'static>(
+    shared: &Rc<Shared<P>>,
+    server: ServerId,
+    addr: &str,
+    stream: Stream,
+    is_accepted: &Cell<bool>,
+) {
     let ours = shared.joined().await;
     let mut hello = Vec::new();
     to_postcard(&Hello { to: server, ..ours.clone() }, &mut hello);
@@ -173,7 +185,11 @@ async fn serve_link<P: Protocol + 'static>(shared: &Rc<Shared<P>>, server: Serve
     let is_whole = |id| is_open(shared, id) && link.moves_to.get().is_none_or(|new| is_open(shared, new));
     let mut out_of_band = pin!(dial_on_demand(shared, &link, addr, &hello));
     while is_whole(id) {
-        let Some((heard, on)) = link.greeting.take().filter(|(_, on)| *on != id) else {
+        let greeting = link.greeting.take();
+        if greeting.is_some_and(|(heard, on)| on == id || (is_mover && heard == ticket)) {
+            is_accepted.set(true);
+        }
+        let Some((heard, on)) = greeting.filter(|(_, on)| *on != id) else {
             tokio::select! {
                 () = link.news.notified() => {}
                 never = &mut out_of_band => match never {},

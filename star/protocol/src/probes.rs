@@ -54,6 +54,8 @@ const LOCAL_PAYLOAD_BYTES: usize = 64 << 10;
 const PAYLOAD_BYTES_MAX: usize = 128 << 10;
 /// A server that has had no lease for this long is cut off itself, and what it has measured says nothing about its peers.
 const CUT_OFF_AFTER: Duration = Duration::from_secs(3);
+/// The most probes of one peer whose loss is counted at once.
+const UNANSWERED_MAX: usize = 32;
 /// The most probes that wait for a sync. Further ones get no reply.
 const WAITING_MAX: usize = 4096;
 /// A server that sends or receives this much of a copy in one interval has a busy disk for a good reason. Demoting it would end the copy.
@@ -91,8 +93,8 @@ struct Peer {
     incarnation: Incarnation,
     /// Whether this server's record reports it. Only probes can show that it has recovered.
     is_reported: bool,
-    /// When the first probe since its last reply was sent.
-    unanswered_since: Option<Time>,
+    /// When the probes without a reply were sent, the oldest first.
+    unanswered: VecDeque<Time>,
 }
 
 /// A server's probes of its peers, and its replies to theirs.
@@ -133,16 +135,16 @@ impl Probes {
         let Some(own) = cluster.server(me) else { return };
         let views = cluster.stars.iter().filter(|view| view.is_member(me));
         let sharing: BTreeSet<ServerId> = views.flat_map(|view| view.members.iter().copied()).collect();
-        let before = std::mem::take(&mut self.peers);
+        let mut before = std::mem::take(&mut self.peers);
         for server in cluster.data_servers().filter(|server| !cluster.share_machine(me, server.id)) {
             let is_reported = own.symptom_of(server.id).is_some();
             if is_reported || sharing.contains(&server.id) {
-                let known = before.get(&server.id).filter(|peer| peer.incarnation == server.incarnation);
+                let known = before.remove(&server.id).filter(|peer| peer.incarnation == server.incarnation);
                 if known.is_none() {
                     self.new_peers_until = now + PROBE_NEW_PEERS;
                 }
-                let unanswered_since = known.and_then(|peer| peer.unanswered_since);
-                self.peers.insert(server.id, Peer { incarnation: server.incarnation, is_reported, unanswered_since });
+                let unanswered = known.map_or_default(|peer| peer.unanswered);
+                self.peers.insert(server.id, Peer { incarnation: server.incarnation, is_reported, unanswered });
             }
         }
         self.delays.retain(|id, incarnation| cluster.server(id).is_some_and(|one| one.incarnation == incarnation));
@@ -155,7 +157,7 @@ impl Probes {
 
     fn has_suspicion(&self, now: Time) -> bool {
         now < self.delayed_until.max(self.asked_until)
-            || self.peers.values().any(|peer| peer.is_reported || peer.unanswered_since.is_some())
+            || self.peers.values().any(|peer| peer.is_reported || !peer.unanswered.is_empty())
     }
 
     /// Records a part of a copy that this server has sent or received.
@@ -172,9 +174,17 @@ impl Probes {
     pub(crate) fn on_reply(&mut self, now: Time, from: ServerId, reply: &ProbeReply, progress: &CommitProgress) {
         let is_behind_values = self.is_behind_values(now, from, progress);
         if let Some(peer) = self.peers.get_mut(&from) {
-            peer.unanswered_since = None;
+            let sent = Time(reply.sent_ns);
+            while let Some(earlier) = peer.unanswered.pop_front_if(|earlier| *earlier <= sent) {
+                // A broken connection has lost that probe, as it would a write.
+                if earlier < sent {
+                    self.delayed_until = now + PROBE_AFTER_DELAY;
+                    let lost = Sample { round_trip: SILENT_AFTER, is_unanswered: true, ..Sample::default() };
+                    self.delays.record(from, peer.incarnation, lost);
+                }
+            }
             let sample = Sample {
-                round_trip: now.since(Time(reply.sent_ns)),
+                round_trip: now.since(sent),
                 sync_wait: Duration::from_micros(reply.sync_wait_us),
                 stall: Duration::from_micros(reply.stall_us),
                 is_behind_values,
@@ -198,7 +208,7 @@ impl Probes {
         let is_cut_off = now.since(self.leased_at) > CUT_OFF_AFTER;
         if is_cut_off {
             self.delays = Delays::default();
-            self.peers.values_mut().for_each(|peer| peer.unanswered_since = None);
+            self.peers.values_mut().for_each(|peer| peer.unanswered.clear());
             self.new_peers_until = now + PROBE_NEW_PEERS;
             self.ticked_at = None;
         }
@@ -250,7 +260,7 @@ impl Probes {
         self.rounds += 1;
         let mut payloads = Vec::new();
         for (id, peer) in &self.peers {
-            let silence = peer.unanswered_since.map_or(Duration::ZERO, |since| now.since(since));
+            let silence = peer.unanswered.front().map_or(Duration::ZERO, |sent| now.since(*sent));
             if silence > SILENT_AFTER {
                 self.delayed_until = now + PROBE_AFTER_DELAY;
                 let is_behind_values = silence < QUEUE_MAX && self.is_behind_values(now, *id, progress);
@@ -266,8 +276,8 @@ impl Probes {
             let has_payload = self.rounds.is_multiple_of(PAYLOAD_EVERY) && silence <= SILENT_AFTER;
             payloads.push((*id, if has_payload { bytes } else { 0 }));
         }
-        for peer in self.peers.values_mut() {
-            peer.unanswered_since.get_or_insert(now);
+        for peer in self.peers.values_mut().filter(|peer| peer.unanswered.len() < UNANSWERED_MAX) {
+            peer.unanswered.push_back(now);
         }
         payloads
     }
@@ -387,7 +397,7 @@ mod tests {
     const LATE: Duration = Duration::from_millis(60);
 
     fn probes(is_reported: bool) -> Probes {
-        let peer = Peer { incarnation: Incarnation(1), is_reported, unanswered_since: None };
+        let peer = Peer { incarnation: Incarnation(1), is_reported, unanswered: VecDeque::new() };
         Probes { peers: [(PEER, peer)].into(), ..Probes::default() }
     }
 
@@ -423,6 +433,23 @@ mod tests {
         assert_eq!(probes.record_stall(at(1_301)), stall);
         (1..=5).for_each(|tick| _ = probes.on_tick(at(1_300 + tick * TICK_MS), 1, LATE));
         assert_eq!(probes.record_stall(at(1_301 + 5 * TICK_MS)), Duration::ZERO);
+    }
+
+    #[test]
+    fn a_peer_whose_probes_are_often_lost_is_slow() {
+        for (lost_every, slow) in [(5, vec![PEER]), (50, vec![])] {
+            let (mut probes, progress) = (probes(true), CommitProgress::default());
+            for round in 1..=200 {
+                let now = at(100 * round);
+                probes.start_round(now, &progress);
+                if round % lost_every != 0 {
+                    let reply = ProbeReply { sent_ns: now.0, sync_wait_us: 0, stall_us: 0, is_copying: false };
+                    probes.on_reply(now + ON_TIME, PEER, &reply, &progress);
+                }
+                probes.delays.on_tick(now + ON_TIME, |one, other| one == other);
+            }
+            assert_eq!(probes.delays.slow_peers().collect::<Vec<_>>(), slow);
+        }
     }
 
     #[test]
