@@ -33,19 +33,9 @@ impl ServerRecord {
         self.witness
     }
 
-    /// Marks this server as a witness.
-    pub fn mark_as_witness(&mut self) {
-        self.witness = true;
-    }
-
     /// Returns whether the planner keeps this server out of its views, because it delays writes.
     pub fn is_demoted(&self) -> bool {
         self.demoted
-    }
-
-    /// Demotes or readmits this server.
-    pub fn set_demoted(&mut self, is_demoted: bool) {
-        self.demoted = is_demoted;
     }
 
     /// Returns what it reports as broken.

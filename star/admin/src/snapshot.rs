@@ -75,7 +75,6 @@ impl State {
                 cluster = status::gather_with(&known, REQUEST_TIMEOUT, &credentials).await;
             }
             cluster.take_out_strangers();
-            cluster.sort_by_name();
             cluster
         };
         self.cluster.get(Box::pin(gather)).await

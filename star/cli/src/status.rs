@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 pub use star_admin::status::{
-    Arrival, ClusterStatus, PlaneLine, ServerLine, StarLine, UP, ask, ask_through, gather_with, led_by,
+    ClusterStatus, ServerLine, StarLine, UP, ask_through, gather_with, led_by, single_client,
 };
-pub(crate) use star_admin::status::{buckets, memory, moves, newest, security, settings, single_client, storage};
+pub(crate) use star_admin::status::{buckets, memory, moves, newest, security, settings, storage};
 use star_core::config::Config;
 
 use crate::{args::GlobalArgs, connection};

@@ -53,7 +53,7 @@ fn the_cluster_continues_without_a_server_whose_disk_is_slow() {
         members(&place) == ["a", "b"]
     });
     let status = place.run(&["status"]).expect(0).stdout;
-    assert!(status.contains("c: the journal disk is slow"), "{status}");
+    assert!(status.contains("the disk of c is slow"), "{status}");
     assert!(place.run(&["server", "list"]).expect(0).stdout.contains("its disk"));
     fs::remove_file(&slow).expect("the flag file exists");
     wait_until("c is back", || members(&place) == ["a", "b", "c"]);

@@ -98,8 +98,9 @@ fn the_manual_recovers_from_one_survivor_and_a_lost_server_that_returns_keeps_it
 
     cluster.start("b", &[]);
     wait_until("b is rejected", || {
-        let status = star_cli::status::ask(&cluster.addrs[1], std::time::Duration::from_secs(5));
-        let status = block_on(status);
+        let timeout = std::time::Duration::from_secs(5);
+        let client = star_cli::status::single_client(&cluster.addrs[1], timeout, &star::Credentials::none());
+        let status = block_on(star_cli::status::ask_through(&client));
         status.is_ok_and(|status| json!(status.plane)["role"] == "stranger" && status.lease_ms == 0)
     });
     assert_all(&cluster, "after");

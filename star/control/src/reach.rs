@@ -66,14 +66,9 @@ impl ReachKeeper {
         &self.said
     }
 
-    /// Whether it has nothing to say and nothing to take back.
-    pub fn is_calm(&self) -> bool {
-        self.said.is_empty()
-    }
-
-    /// Returns whether the server is reported as unreachable.
-    pub(crate) fn has_reported(&self, id: ServerId) -> bool {
-        self.said.contains(&id)
+    /// Returns the servers that are reported as unreachable.
+    pub(crate) fn said(&self) -> &BTreeSet<ServerId> {
+        &self.said
     }
 
     fn note_good(&mut self, now: Time, cut: &BTreeMap<ServerId, Time>) {

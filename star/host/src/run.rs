@@ -266,7 +266,7 @@ impl Run {
             ..ServerRecord::default()
         };
         if options.placement.is_witness {
-            me.mark_as_witness();
+            me.witness = true;
         }
         let config = AgentConfig { cluster: options.cluster.clone(), plan: options.plan.clone(), lease: options.lease };
         let (set_policy, policy) = watch::channel(options.placement.first_policy(options.plan.replicas.is_some()));

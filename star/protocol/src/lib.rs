@@ -67,4 +67,4 @@ pub use node::{Control, StarNode, claims};
 pub use objects::ObjectBug;
 pub use peer_batch::format_message;
 pub use recovered_tail::RecoveryBug;
-pub use status::{Counters, PlaneRole, PlaneStatus};
+pub use status::{Counters, PlaneStatus};

@@ -2,69 +2,16 @@
 
 use std::time::Duration;
 
-use serde::Serialize;
-pub use star_core::status::Counters;
+pub use star_core::status::{Counters, PlaneStatus};
 use star_core::{
     ids::ServerId,
     protocol::StalledJoin,
-    status::{self, ServerStatus, StarStatus, Warning, WarningKind},
+    status::{ServerStatus, StarStatus, WarningKind},
     storage::StorageStatus,
     store::Store,
 };
 
 use super::{catch_up::stall, commit_progress::oldest_write_age, node::StarNode};
-
-/// What a server knows of its control plane, for people.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct PlaneStatus {
-    /// `embedded` or `redis`.
-    pub backend: &'static str,
-    /// What this server has to do with it.
-    pub role: PlaneRole,
-    /// The name of the server that leads an embedded one, as far as this server knows.
-    pub leader: Option<String>,
-    /// What is wrong.
-    pub warnings: Vec<Warning>,
-    /// The names of the servers that vote in an embedded one.
-    pub voters: Vec<String>,
-}
-
-/// What a server has to do with the control plane.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "lowercase")]
-pub enum PlaneRole {
-    /// It asks it.
-    Client,
-    /// It keeps it, with others.
-    Member,
-    /// It will keep it, once all members were there.
-    Founding,
-    /// It should keep it, but has lost its part of it.
-    Stranger,
-    /// It kept it, until its part of it failed.
-    Failed,
-}
-
-impl PlaneRole {
-    /// Its name in the status.
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Client => "client",
-            Self::Member => "member",
-            Self::Founding => "founding",
-            Self::Stranger => "stranger",
-            Self::Failed => "failed",
-        }
-    }
-}
-
-impl From<&PlaneStatus> for status::PlaneStatus {
-    fn from(plane: &PlaneStatus) -> Self {
-        let PlaneStatus { backend, role, leader, warnings, voters } = plane;
-        let (backend, role) = ((*backend).to_owned(), role.name().to_owned());
-        Self { backend, role, leader: leader.clone(), warnings: warnings.clone(), voters: voters.clone() }
-    }
-}
 
 impl<S: Store> StarNode<S> {
     /// What was done since the server started.
@@ -83,17 +30,14 @@ impl<S: Store> StarNode<S> {
     }
 
     /// Returns the status of the control plane, with the warnings of the protocol and the store.
-    fn plane_status(&self) -> Option<status::PlaneStatus> {
-        let mut plane = status::PlaneStatus::from(self.plane.as_ref()?);
-        plane
-            .warnings
-            .extend(stall::describe(&self.timed_stalled_joins()).map(|text| WarningKind::JoinStalled.with(text)));
+    fn plane_status(&self) -> Option<PlaneStatus> {
+        let mut plane = self.plane.clone()?;
+        let PlaneStatus { warnings, .. } = &mut plane;
+        warnings.extend(stall::describe(&self.timed_stalled_joins()).map(|text| WarningKind::JoinStalled.with(text)));
         let storage = self.store.storage();
-        plane
-            .warnings
-            .extend(storage.iter().flat_map(StorageStatus::warnings).map(|text| WarningKind::Other.with(text)));
+        warnings.extend(storage.iter().flat_map(StorageStatus::warnings).map(|text| WarningKind::Other.with(text)));
         let of_clocks = self.shared.wall_clock.skew_warning(self.shared.now).or_else(|| self.stalled_expiry_warning());
-        plane.warnings.extend(of_clocks.map(|text| WarningKind::ClockSkew.with(text)));
+        warnings.extend(of_clocks.map(|text| WarningKind::ClockSkew.with(text)));
         Some(plane)
     }
 

@@ -18,7 +18,7 @@ use super::{
     Node,
     options::{ServerOptions, StartError},
 };
-use crate::protocol::{Control, PlaneRole, PlaneStatus};
+use crate::protocol::{Control, PlaneStatus};
 
 /// How often the control plane's status is refreshed before the first event of the agent.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
@@ -32,21 +32,22 @@ fn status(plane: &ControlPlane, trouble: Option<Warning>) -> PlaneStatus {
     let Some(member) = &plane.member else {
         let backend = if matches!(plane.client, Plane::Embedded(_)) { "embedded" } else { "redis" };
         let warnings = Vec::from_iter(trouble);
-        return PlaneStatus { backend, role: PlaneRole::Client, leader: None, warnings, voters: Vec::new() };
+        return PlaneStatus { backend: backend.into(), role: "client".into(), warnings, ..PlaneStatus::default() };
     };
     let (role, note) = match &*member.state().borrow() {
-        MemberState::Founding { missing } => (PlaneRole::Founding, Some(founding(member, missing))),
-        MemberState::Member if member.is_voter() => (PlaneRole::Member, None),
-        MemberState::Joining if trouble.is_some() => (PlaneRole::Client, Some(WITHOUT_LEADER.to_owned())),
-        MemberState::Member | MemberState::Joining => (PlaneRole::Client, None),
-        MemberState::Stranger { why } => (PlaneRole::Stranger, Some(why.clone())),
-        MemberState::Failed { why } => (PlaneRole::Failed, Some(failed(why))),
+        MemberState::Founding { missing } => ("founding", Some(founding(member, missing))),
+        MemberState::Member if member.is_voter() => ("member", None),
+        MemberState::Joining if trouble.is_some() => ("client", Some(WITHOUT_LEADER.to_owned())),
+        MemberState::Member | MemberState::Joining => ("client", None),
+        MemberState::Stranger { why } => ("stranger", Some(why.clone())),
+        MemberState::Failed { why } => ("failed", Some(failed(why))),
     };
     let mut warnings = member.warnings();
     warnings.extend(note.map(|text| WarningKind::Other.with(text)).or(trouble));
     let mut voters: Vec<_> = member.voters().into_iter().map(|voter| voter.name).collect();
     voters.dedup();
-    PlaneStatus { backend: "embedded", role, leader: member.leader().map(|leader| leader.name), warnings, voters }
+    let leader = member.leader().map(|leader| leader.name);
+    PlaneStatus { backend: "embedded".into(), role: role.into(), leader, warnings, voters }
 }
 
 /// Returns a client of the configured control plane, for programs that are not servers. Use it on a single runtime.

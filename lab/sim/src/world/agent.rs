@@ -69,7 +69,7 @@ impl Steward {
         follower: Option<Follower>,
     ) -> Self {
         if settings.witness() == Some(me.id) {
-            me.mark_as_witness();
+            me.witness = true;
         }
         let mut plan = settings.plan();
         plan.replicas = follower.as_ref().map_or(plan.replicas, |follower| follower.file.replicas);

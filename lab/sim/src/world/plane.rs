@@ -85,7 +85,7 @@ impl Plane {
 
     fn mark_witness(&mut self) {
         if let Some(id) = self.witness {
-            Arc::make_mut(&mut self.state).servers[usize::from(id.0)].mark_as_witness();
+            Arc::make_mut(&mut self.state).servers[usize::from(id.0)].witness = true;
         }
     }
 

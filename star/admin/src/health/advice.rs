@@ -10,7 +10,7 @@ pub(super) fn find(cluster: &Cluster<'_>) -> Vec<Problem> {
     // Write threads share their warnings.
     for name in cluster.answers.keys().filter(|name| cluster.machine(name) == **name) {
         advice.extend(cluster.warnings(name).iter().filter_map(|warning| {
-            let kind = advice_kind(warning)?;
+            let kind = kind_of(warning)?;
             let (cause, action) = warning.text.split_once(": ")?;
             Some(Problem::new(kind, &[name], format!("{name} reports that {cause}"), action))
         }));
@@ -24,14 +24,11 @@ pub(super) fn find(cluster: &Cluster<'_>) -> Vec<Problem> {
 }
 
 fn journals_in_memory(cluster: &Cluster<'_>) -> Option<Problem> {
-    let servers = cluster.answers.iter().filter(|(name, _)| cluster.machine(name) == **name);
-    let names: Vec<&str> = servers.filter(|(_, own)| own.has_journal_in_memory()).map(|(name, _)| *name).collect();
-    if names.is_empty() {
-        return None;
-    }
+    let threads = cluster.answers.iter().filter(|(_, own)| own.has_journal_in_memory());
+    let names = cluster.servers_of(threads.map(|(name, _)| *name));
     let cause = format!("the journal is in memory on {}, so a reboot loses it", list(&names));
     let action = "to keep the objects, move it from that memory file system to a disk";
-    Some(Problem::new(ProblemKind::JournalInMemory, &names, cause, action))
+    (!names.is_empty()).then(|| Problem::new(ProblemKind::JournalInMemory, &names, cause, action))
 }
 
 /// Returns the removed store files of the chosen servers. Without a journal, that file is the only thing that outlasts a stop.
@@ -44,12 +41,8 @@ pub(super) fn lost_stores(cluster: &Cluster<'_>, is_chosen: fn(&ServerStatus) ->
     problems.collect()
 }
 
-/// Returns a server's warnings that are more than advice.
-pub(super) fn rest_of_note(cluster: &Cluster<'_>, name: &str) -> Option<String> {
-    Warning::join(cluster.warnings(name).iter().filter(|warning| advice_kind(warning).is_none()))
-}
-
-fn advice_kind(warning: &Warning) -> Option<ProblemKind> {
+/// Returns the kind of a warning that is mere advice.
+pub(super) fn kind_of(warning: &Warning) -> Option<ProblemKind> {
     match warning.kind {
         WarningKind::ShortLease => Some(ProblemKind::ShortLease),
         WarningKind::ClockSkew => Some(ProblemKind::Clock),

@@ -123,8 +123,12 @@ impl<'a> Cluster<'a> {
 
     /// Returns the servers that are loading their journals, without additional write threads.
     pub(super) fn loading(&self) -> Vec<&'a str> {
-        let names = self.lines().filter(|line| line.state == LOADING).map(|line| self.machine(&line.name));
-        names.collect::<BTreeSet<_>>().into_iter().collect()
+        self.servers_of(self.lines().filter(|line| line.state == LOADING).map(|line| line.name.as_str()))
+    }
+
+    /// Returns the servers that run these write threads, sorted.
+    pub(super) fn servers_of(&self, threads: impl Iterator<Item = &'a str>) -> Vec<&'a str> {
+        threads.map(|name| self.machine(name)).collect::<BTreeSet<_>>().into_iter().collect()
     }
 
     /// Returns whether every star has had members.
@@ -177,8 +181,8 @@ impl<'a> Cluster<'a> {
     }
 
     /// Returns the names of the witnesses, sorted.
-    pub(super) fn witnesses(&self) -> BTreeSet<&'a str> {
-        self.records().filter(|record| record.is_witness()).map(|record| record.name.as_str()).collect()
+    pub(super) fn witnesses(&self) -> Vec<&'a str> {
+        self.servers_of(self.records().filter(|record| record.is_witness()).map(|record| record.name.as_str()))
     }
 
     /// Returns the servers of each zone, without additional write threads.

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use star_core::{
     network::{Cause, is_name},
-    status::{Readiness, ServerStatus, WarningKind, list},
+    status::{Readiness, ServerStatus, Warning, WarningKind, list},
     view::{Impairment, ServerRecord, Standing},
 };
 
@@ -13,7 +13,7 @@ use super::{
     cluster::Cluster,
     quorum::Quorum,
     slow,
-    text::{MAY_HANG, WAIT_FOR_JOURNAL, are_starting, plural},
+    text::{MAY_HANG, WAIT_FOR_JOURNAL, plural, start_or_give_up, subject},
     upgrade,
 };
 use crate::status::ServerLine;
@@ -27,7 +27,8 @@ pub(super) fn detect(cluster: &Cluster<'_>, quorum: Option<&Quorum<'_>>, problem
     let loading = cluster.loading();
     // If no server answers, the outage names them.
     if !loading.is_empty() && !cluster.answers.is_empty() {
-        problems.push(Problem::new(ProblemKind::Joining, &loading, are_starting(&loading), WAIT_FOR_JOURNAL));
+        let cause = subject(&loading, "is starting", "are starting");
+        problems.push(Problem::new(ProblemKind::Joining, &loading, cause, WAIT_FOR_JOURNAL));
     }
     if !has_outage {
         problems.extend(slow::find(cluster));
@@ -106,7 +107,7 @@ fn silent(cluster: &Cluster<'_>, records: &[&ServerRecord]) -> Vec<Problem> {
     let (blocked, others): (Vec<&ServerRecord>, Vec<_>) = records.iter().partition(|record| cluster.is_blocked(record));
     if !blocked.is_empty() {
         let names: Vec<&str> = blocked.iter().map(|record| record.name.as_str()).collect();
-        let cause = format!("{} {}, but cannot be reached", list(&names), plural(names.len(), "runs", "run"));
+        let cause = subject(&names, "runs", "run") + ", but cannot be reached";
         let addrs = list(blocked.iter().map(|record| &record.addr));
         let action = if blocked.iter().any(|record| is_name(&record.addr)) {
             format!("check that DNS is current for {addrs}, and that no firewall blocks the port")
@@ -123,18 +124,17 @@ fn silent(cluster: &Cluster<'_>, records: &[&ServerRecord]) -> Vec<Problem> {
     let machines: BTreeSet<&str> = others.iter().map(|record| record.machine_name()).collect();
     let (members, down): (Vec<&str>, Vec<&str>) = machines.into_iter().partition(|name| members.contains(name));
     if !members.is_empty() {
-        let (does, it) = plural(members.len(), ("does", "it"), ("do", "them"));
-        let cause = format!("{} {does} not answer", list(&members));
+        let (cause, it) = (subject(&members, "does not answer", "do not answer"), plural(members.len(), "it", "them"));
         let action = format!("restart {it}, or check the network from here to {it}");
         problems.push(Problem::new(ProblemKind::Silent, &members, cause, action));
     }
     let (needed, down): (Vec<&str>, Vec<&str>) =
         down.into_iter().partition(|name| cluster.may_have_last_copy(name) && !is_awaited(cluster, name));
     if !needed.is_empty() {
-        let (is, it) = plural(needed.len(), ("is", "it"), ("are", "them"));
         let cause =
-            format!("{} {is} down with what may be the last intact copy of damaged or missing data", list(&needed));
-        problems.push(Problem::new(ProblemKind::Down, &needed, cause, format!("start {it}, and erase no disk")));
+            subject(&needed, "is", "are") + " down with what may be the last intact copy of damaged or missing data";
+        let action = format!("start {}, and erase no disk", plural(needed.len(), "it", "them"));
+        problems.push(Problem::new(ProblemKind::Down, &needed, cause, action));
     }
     let (threads, down): (Vec<&str>, Vec<&str>) = down.into_iter().partition(|name| cluster.answers.contains_key(name));
     for name in threads {
@@ -145,19 +145,16 @@ fn silent(cluster: &Cluster<'_>, records: &[&ServerRecord]) -> Vec<Problem> {
     }
     if !down.is_empty() {
         let action = match down.as_slice() {
-            [name] if is_awaited(cluster, name) => {
-                format!("start it; if it is lost for good, see `star server remove {name} --lose-objects`")
-            }
+            [name] if is_awaited(cluster, name) => start_or_give_up(&down),
             [name] => format!("restart it, or run `star server remove {name}`"),
             _ => "restart them, or run `star server remove NAME` for each".to_owned(),
         };
-        problems.push(if down.iter().all(|name| cluster.has_timed_out(name)) {
-            let cause = format!("{} {} not answer", list(&down), plural(down.len(), "does", "do"));
-            Problem::new(ProblemKind::Down, &down, cause, format!("{MAY_HANG}: {action}"))
+        let (cause, action) = if down.iter().all(|name| cluster.has_timed_out(name)) {
+            (subject(&down, "does not answer", "do not answer"), format!("{MAY_HANG}: {action}"))
         } else {
-            let cause = format!("{} {} down", list(&down), plural(down.len(), "is", "are"));
-            Problem::new(ProblemKind::Down, &down, cause, action)
-        });
+            (subject(&down, "is down", "are down"), action)
+        };
+        problems.push(Problem::new(ProblemKind::Down, &down, cause, action));
     }
     problems
 }
@@ -227,23 +224,16 @@ fn lease(cluster: &Cluster<'_>, name: &str) -> Option<Problem> {
     if cluster.has_lease(name) {
         return None;
     }
-    let note = cluster.note(name);
-    let leader = cluster
-        .answers
-        .keys()
-        .filter(|other| cluster.has_lease(other))
-        .find_map(|other| cluster.plane(other)?.leader.as_ref());
-    let action = match (note, leader) {
-        (Some(note), Some(leader))
-            if cluster.warns_of(name, WarningKind::NoResponse) && leader != cluster.machine(name) =>
-        {
-            format!(
-                "check DNS and the firewall between it and the control plane's leader {leader}, and whether it is overloaded ({note})"
-            )
-        }
-        (note, _) => {
-            note.unwrap_or_else(|| "wait, and if this lasts, check its network to the control plane".to_owned())
-        }
+    let mut leased = cluster.answers.keys().filter(|other| cluster.has_lease(other));
+    let leader = leased.find_map(|other| cluster.plane(other)?.leader.as_deref());
+    let is_unheard =
+        |leader: &&str| cluster.warns_of(name, WarningKind::NoResponse) && *leader != cluster.machine(name);
+    let action = match (cluster.note(name), leader.filter(is_unheard)) {
+        (Some(note), Some(leader)) => format!(
+            "check DNS, the firewall and the MTU between it and the control plane's leader {leader}, and whether it is overloaded ({note})"
+        ),
+        (Some(note), None) => note,
+        (None, _) => "wait, and if this lasts, check its network to the control plane".to_owned(),
     };
     Some(Problem::new(ProblemKind::NoLease, &[name], format!("{name} holds no lease"), action))
 }
@@ -280,12 +270,8 @@ fn progress(cluster: &Cluster<'_>, name: &str, own: &ServerStatus) -> Option<Pro
         let detail = cluster.warns_of(name, WarningKind::JoinStalled).then_some(Detail::JoinStalled);
         return Some(Problem { detail, ..problem });
     }
-    Some(Problem::new(
-        ProblemKind::Warning,
-        &[name],
-        format!("{name} reports a problem"),
-        advice::rest_of_note(cluster, name)?,
-    ))
+    let action = Warning::join(cluster.warnings(name).iter().filter(|warning| advice::kind_of(warning).is_none()))?;
+    Some(Problem::new(ProblemKind::Warning, &[name], format!("{name} reports a problem"), action))
 }
 
 /// Returns a problem of the set of voters.

@@ -134,17 +134,13 @@ impl Advisor<'_> {
         self.cluster.answers.get(name).map_or(&[], |own| &own.storage.disks)
     }
 
-    fn machine<'n>(&'n self, name: &'n str) -> &'n str {
-        self.state.server_named(name).map_or(name, |record| record.machine_name())
-    }
-
     fn start_command(&self, name: &str) -> String {
         let reported = self.findings(name).and_then(|findings| findings.start_command.clone());
-        reported.unwrap_or_else(|| format!("star serve --name {}", self.machine(name)))
+        reported.unwrap_or_else(|| format!("star serve --name {}", self.cluster.machine(name)))
     }
 
     fn accept_loss(&self, name: &str) -> String {
-        format!("stop {}, and run `{} --lose-objects`", self.machine(name), self.start_command(name))
+        format!("stop {}, and run `{} --lose-objects`", self.cluster.machine(name), self.start_command(name))
     }
 
     /// Returns the command that merges the readable parts of all journals.
@@ -172,7 +168,7 @@ impl Advisor<'_> {
     /// Returns the advice for a write thread that lacks a data disk. That comes before any loss is accepted.
     fn for_failed_disk(&self, name: &str) -> Option<String> {
         let DiskStatus { directory, .. } = self.disks(name).iter().find(|disk| disk.state == DiskState::Failed)?;
-        let (star, machine, disk) = (self.star, self.machine(name), shell_quoted(directory));
+        let (star, machine, disk) = (self.star, self.cluster.machine(name), shell_quoted(directory));
         Some(format!(
             "{machine} cannot use its disk {directory}. Mount the newest copies of that disk and of the journal, and restart the server. \
              If the disk has a new path, first run `{star} disk move {disk} NEW --name {machine}`. If it is broken, run \
@@ -282,7 +278,8 @@ impl Advisor<'_> {
                 self.salvage()
             ));
         }
-        let is_only_server = self.state.data_servers().all(|record| record.machine_name() == self.machine(name));
+        let is_only_server =
+            self.state.data_servers().all(|record| record.machine_name() == self.cluster.machine(name));
         let star = self.star;
         is_only_server.then(|| match journal.damaged_values {
             0 => format!("keep it running, because it writes the damaged files again, and run `{star} backup {SAVED}`"),

@@ -2,15 +2,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use star_core::{StarId, View, status::list};
+use star_core::{ServerRecord, StarId, View, status::list};
 
 use super::{
     Detail, Problem, ProblemKind,
     cluster::Cluster,
     quorum::Quorum,
-    text::{self, MAY_HANG, WAIT_FOR_JOURNAL, are_starting, plural},
+    text::{self, MAY_HANG, WAIT_FOR_JOURNAL, plural, start_or_give_up, subject},
 };
 use crate::status::LOADING;
+
+const WAIT_FOR_MEMBERS: &str = "wait, and if this lasts, check the members' logs";
 
 /// Returns the causes of an outage; nothing if every star is served.
 pub(super) fn find(cluster: &Cluster<'_>, quorum: Option<&Quorum<'_>>) -> Vec<Problem> {
@@ -30,15 +32,13 @@ pub(super) fn find(cluster: &Cluster<'_>, quorum: Option<&Quorum<'_>>) -> Vec<Pr
 
 fn no_answer(cluster: &Cluster<'_>) -> Problem {
     let loading = cluster.loading();
+    let starting = subject(&loading, "is starting", "are starting");
     let (cause, action) = if loading.is_empty() {
         ("no server answers".to_owned(), "start the servers, or check their addresses".to_owned())
     } else if cluster.lines().all(|line| line.state == LOADING) {
-        (are_starting(&loading), WAIT_FOR_JOURNAL.to_owned())
+        (starting, WAIT_FOR_JOURNAL.to_owned())
     } else {
-        (
-            format!("{}, and no other server answers", are_starting(&loading)),
-            format!("{WAIT_FOR_JOURNAL}, and check that the others run"),
-        )
+        (starting + ", and no other server answers", format!("{WAIT_FOR_JOURNAL}, and check that the others run"))
     };
     Problem::new(ProblemKind::NoAnswer, &loading, cause, action)
 }
@@ -73,7 +73,7 @@ fn founding(cluster: &Cluster<'_>) -> Option<Problem> {
 fn no_majority(cluster: &Cluster<'_>, quorum: &Quorum<'_>) -> Option<Problem> {
     let missing: Vec<&str> = quorum.voters.iter().copied().filter(|name| !cluster.votes(name)).collect();
     let total = quorum.voters.len();
-    let working = quorum.voters.len() - missing.len();
+    let working = total - missing.len();
     let needed = quorum.majority().saturating_sub(working);
     // Without the cluster's state, the other voters' addresses are unknown, so they may not have been probed.
     let were_probed = cluster.state.is_some() || cluster.lines().len() >= total;
@@ -81,10 +81,8 @@ fn no_majority(cluster: &Cluster<'_>, quorum: &Quorum<'_>) -> Option<Problem> {
     if needed == 0 || cluster.has_any_lease() || !were_probed {
         return None;
     }
-    let cause = format!(
-        "the control plane has no majority, as {working} of {total} voters {}",
-        plural(working, "works", "work")
-    );
+    let work = plural(working, "works", "work");
+    let cause = format!("the control plane has no majority, as {working} of {total} voters {work}");
     let verb = match missing.iter().filter(|name| cluster.is_running(name)).count() {
         0 => "start",
         running if running == missing.len() => "repair",
@@ -112,7 +110,7 @@ fn starting(cluster: &Cluster<'_>, quorum: Option<&Quorum<'_>>) -> Option<Proble
         (_, Some(quorum)) if cluster.state.is_none() && silent.is_empty() => {
             format!("check that the voters {} run", list(&quorum.voters))
         }
-        (Some(note), _) => note.clone(),
+        (Some(note), _) => note,
         (None, _) if silent.is_empty() => "wait, and if this lasts, start all configured servers".to_owned(),
         (None, _) if silent.iter().any(|name| cluster.is_running(name)) => format!("repair {}", list(&silent)),
         (None, _) => format!("start {}", list(&silent)),
@@ -126,42 +124,31 @@ fn unserved(cluster: &Cluster<'_>) -> Vec<Problem> {
     let mut groups = BTreeMap::<(Option<String>, BTreeSet<&str>), Vec<StarId>>::new();
     for view in state.stars.iter().filter(|view| cluster.replicas(view).is_empty()) {
         let holders: Vec<_> = view.holders().chain(view.last_holders.iter().copied()).collect();
-        let down = cluster.records().filter(|record| {
-            let is_silent = !cluster.answers.contains_key(record.name.as_str());
-            is_silent && !cluster.is_blocked(record)
-        });
-        let down = down.filter(|record| holders.contains(&record.id)).map(|record| record.machine_name());
-        groups.entry((state.why_blocked(view), down.collect())).or_default().push(view.star);
+        let is_down =
+            |record: &&ServerRecord| !cluster.answers.contains_key(&*record.name) && !cluster.is_blocked(record);
+        let down = cluster.records().filter(|record| holders.contains(&record.id)).filter(is_down);
+        let down = down.map(ServerRecord::machine_name).collect();
+        groups.entry((state.why_blocked(view), down)).or_default().push(view.star);
     }
     let loading = cluster.loading();
     let problems = groups.into_iter().map(|((blocked, down), stars)| {
-        let subject = text::stars_are(&stars, state.stars.len());
+        let stars_are = text::stars_are(&stars, state.stars.len());
         let down: Vec<&str> = down.into_iter().collect();
         let detail = blocked.is_some().then_some(Detail::Blocked(stars[0]));
-        let (cause, action) = match (blocked, down.as_slice()) {
-            (Some(why), _) => (format!("{subject} not served"), why),
-            (None, []) => {
-                let action = first_note(cluster).unwrap_or_else(|| "wait, and if this lasts, check the members' logs".to_owned());
-                (format!("{subject} not served"), action.clone())
-            }
-            (None, names) if names.iter().all(|name| loading.contains(name)) => {
-                let are = plural(names.len(), "is", "are");
-                (format!("{subject} waiting for {}, which {are} starting", list(names)), WAIT_FOR_JOURNAL.to_owned())
-            }
-            (None, [name]) if cluster.has_timed_out(name) => (
-                format!("{subject} waiting for {name}, which does not answer"),
-                format!(
-                    "{MAY_HANG}: check and restart it. If it is permanently lost, see `star server remove {name} --lose-objects`"
-                ),
-            ),
-            (None, [name]) => (
-                format!("{subject} waiting for {name}, which is down"),
-                format!("start it; if it is lost for good, see `star server remove {name} --lose-objects`"),
-            ),
-            (None, names) => (
-                format!("{subject} waiting for {}, which are down", list(names)),
-                "start them; if they are lost for good, see `star server remove NAME --lose-objects`".to_owned(),
-            ),
+        let waiting =
+            |one, many| format!("{stars_are} waiting for {}, which {}", list(&down), plural(down.len(), one, many));
+        let (cause, action) = if blocked.is_some() || down.is_empty() {
+            let action = blocked.or_else(|| first_note(cluster));
+            (format!("{stars_are} not served"), action.unwrap_or_else(|| WAIT_FOR_MEMBERS.to_owned()))
+        } else if down.iter().all(|name| loading.contains(name)) {
+            (waiting("is starting", "are starting"), WAIT_FOR_JOURNAL.to_owned())
+        } else if let [name] = down[..]
+            && cluster.has_timed_out(name)
+        {
+            let remove = format!("If it is permanently lost, see `star server remove {name} --lose-objects`");
+            (waiting("does not answer", "do not answer"), format!("{MAY_HANG}: check and restart it. {remove}"))
+        } else {
+            (waiting("is down", "are down"), start_or_give_up(&down))
         };
         Problem { detail, ..Problem::new(ProblemKind::Unserved, &down, cause, action) }
     });

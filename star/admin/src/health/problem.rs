@@ -2,7 +2,7 @@
 //!
 //! To add a problem, add a [`ProblemKind`], and detect it in a function that [`super::judge`] calls.
 
-use std::{cmp::Reverse, fmt};
+use std::fmt;
 
 use serde::Serialize;
 use star_core::StarId;
@@ -11,8 +11,8 @@ use super::Level;
 
 /// The class of a [`Problem`]. Its name in `snake_case` is its label in JSON.
 ///
-/// A new variant goes at the end. Problems are reported by level, and then in this order, with the exceptions in `Problem::rank`.
-/// A kind with [`Level::Ok`] is mere advice.
+/// The variants are in the order of their urgency: outages, writes that fail, gateways that fail, writes that wait, what clients do
+/// not notice, and mere advice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ProblemKind {
@@ -26,12 +26,34 @@ pub enum ProblemKind {
     NoControlPlane,
     /// Some stars have no running replica.
     Unserved,
+    /// A server's store has no memory or no entries left, and refuses writes.
+    StoreFull,
+    /// Servers have another protocol than this program, or wait for servers that have.
+    Upgrade,
+    /// Shards refuse writes, because they have fewer copies than the minimum.
+    BelowMinCopies,
+    /// A server has all the connections that it allows, and refuses new clients.
+    ConnectionLimit,
+    /// An S3 gateway is dead or not ready, or its certificate has expired.
+    Gateway,
+    /// Writes wait for a server that is slow or keeps losing its lease, or for the link between two servers.
+    Slow,
+    /// A server refuses most of its clients' writes as `OVERLOADED`.
+    Overloaded,
+    /// Writes fail or wait, and no other problem says why.
+    Stalled,
     /// A server is down.
     Down,
     /// A server runs, but its port cannot be reached.
     Blocked,
+    /// A server refuses the key or is not trusted, or cannot use its key folder.
+    Keys,
+    /// A server's name resolves to another server.
+    Address,
     /// A server does not respond, but the cluster has not noticed a failure.
     Silent,
+    /// A server has left its stars, because it delayed their writes.
+    Demoted,
     /// A server belongs to another cluster.
     OtherCluster,
     /// A server's control-plane member has failed, is rejected, or does not vote.
@@ -50,20 +72,10 @@ pub enum ProblemKind {
     OneVoter,
     /// A server reports trouble with the control plane, but still holds its lease.
     Warning,
-    /// A server refuses the key or is not trusted, or cannot use its key folder.
-    Keys,
-    /// A server's name resolves to another server.
-    Address,
-    /// A server's store has no memory or no entries left, and refuses writes.
-    StoreFull,
     /// Stars have too few replicas, although the cluster has enough servers.
     FewReplicas,
-    /// Writes wait for a server that is slow or keeps losing its lease, or for the link between two servers.
-    Slow,
-    /// A server has left its stars, because it delayed their writes.
-    Demoted,
-    /// An S3 gateway is dead or not ready, or its certificate has expired.
-    Gateway,
+    /// The last comparison has found objects that differ between the replicas of a shard.
+    ReplicasDiffer,
     /// Advice: a certificate expires soon.
     Certificate,
     /// Advice: an operator has announced maintenance of a server.
@@ -74,39 +86,19 @@ pub enum ProblemKind {
     ShortLease,
     /// Advice: the servers' clocks differ.
     Clock,
-    /// A server refuses most of its clients' writes as `OVERLOADED`.
-    Overloaded,
-    /// Servers have another protocol than this program, or wait for servers that have.
-    Upgrade,
     /// Advice: journals are on a memory file system.
     JournalInMemory,
-    /// Shards refuse writes, because they have fewer copies than the minimum.
-    BelowMinCopies,
     /// Advice: shards have lost their other members, and acknowledge writes on one disk.
     OneCopy,
-    /// Writes fail or wait, and no other problem says why.
-    Stalled,
-    /// A server has all the connections that it allows, and refuses new clients.
-    ConnectionLimit,
-    /// The last comparison has found objects that differ between the replicas of a shard.
-    ReplicasDiffer,
 }
 
 impl ProblemKind {
     /// Returns the level of a cluster that has this problem.
     pub fn level(self) -> Level {
         match self {
-            Self::NoAnswer | Self::Starting | Self::NoMajority | Self::NoControlPlane | Self::Unserved => {
-                Level::Unavailable
-            }
-            Self::Certificate
-            | Self::Maintenance
-            | Self::FewServers
-            | Self::OneCopy
-            | Self::ShortLease
-            | Self::Clock
-            | Self::JournalInMemory => Level::Ok,
-            _ => Level::Degraded,
+            _ if self <= Self::Unserved => Level::Unavailable,
+            _ if self < Self::Certificate => Level::Degraded,
+            _ => Level::Ok,
         }
     }
 
@@ -114,16 +106,6 @@ impl ProblemKind {
     pub fn is_transient(self) -> bool {
         matches!(self, Self::Starting | Self::Joining)
     }
-}
-
-/// What clients notice of a problem in a cluster that serves all stars, the worst first.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Impact {
-    WritesFail,
-    GatewayFails,
-    WritesWait,
-    /// At most, objects have fewer copies.
-    Unnoticed,
 }
 
 /// A fact about a [`Problem`] that decides between pieces of advice.
@@ -163,31 +145,9 @@ impl Problem {
         Self { kind, servers, cause: cause.into(), action, detail: None }
     }
 
-    pub(super) fn impact(&self) -> Impact {
-        match (self.kind, self.detail) {
-            (
-                ProblemKind::StoreFull
-                | ProblemKind::Upgrade
-                | ProblemKind::BelowMinCopies
-                | ProblemKind::ConnectionLimit,
-                _,
-            )
-            | (_, Some(Detail::FullMember)) => Impact::WritesFail,
-            (ProblemKind::Gateway, _) => Impact::GatewayFails,
-            // Clients retry after `OVERLOADED`. A slow server may be its cause, and comes first.
-            (ProblemKind::Slow | ProblemKind::Overloaded | ProblemKind::Stalled, _) => Impact::WritesWait,
-            _ => Impact::Unnoticed,
-        }
-    }
-
-    /// Returns the sort key of its urgency.
-    pub(super) fn rank(&self) -> impl Ord + use<> {
-        let place = match self.kind {
-            ProblemKind::Keys | ProblemKind::Address => ProblemKind::Blocked,
-            ProblemKind::Demoted => ProblemKind::Silent,
-            kind => kind,
-        };
-        (Reverse(self.kind.level()), self.impact(), place, self.kind)
+    /// Returns the sort key of its urgency. A member's full disk refuses writes, as a full store does.
+    pub(super) fn rank(&self) -> (ProblemKind, bool) {
+        if self.detail == Some(Detail::FullMember) { (ProblemKind::StoreFull, false) } else { (self.kind, true) }
     }
 }
 

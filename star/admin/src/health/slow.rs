@@ -4,11 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use star_core::{
     planted::is_planted,
-    status::list,
     view::{Impairment, ServerRecord, Symptom},
 };
 
-use super::{Problem, ProblemKind, cluster::Cluster, text::plural};
+use super::{Problem, ProblemKind, cluster::Cluster, text::subject};
 
 /// The reports about one server, whichever of its write threads they name.
 #[derive(Default)]
@@ -106,8 +105,8 @@ fn delaying(
         }
         _ => {
             let (symptom, check) = describe(reports.symptom);
-            let verb = plural(reporters.len(), "reports", "report");
-            let cause = format!("writes wait for {name}, which {symptom}, as {} {verb}", list(&reporters));
+            let cause =
+                format!("writes wait for {name}, which {symptom}, as {}", subject(&reporters, "reports", "report"));
             let demotion = if reports.is_demotion_off {
                 "It is not demoted, because [replication] demote_slow_servers is false"
             } else {

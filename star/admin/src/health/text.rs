@@ -1,13 +1,9 @@
 //! Builds the summary sentence, and the phrases that problems share.
 
-use std::collections::BTreeSet;
-
 use star_core::{StarId, status::list, view::Standing};
 
 use super::{Level, Problem, ProblemKind, cluster::Cluster, quorum::Quorum, tolerance::Tolerance};
-
-/// A sentence counts stars instead of listing them if there are more than this.
-const STARS_LISTED_MAX: usize = 8;
+use crate::status::storage::LISTED_STARS_MAX;
 
 /// The advice for servers that are loading their journals.
 pub(super) const WAIT_FOR_JOURNAL: &str = "wait until the journal is loaded, which can take minutes";
@@ -23,28 +19,15 @@ pub(super) fn summary(
     worst: Option<&Problem>,
 ) -> String {
     let Some(problem) = worst else {
-        return format!(
-            "All is well: {}{}{}.",
-            healthy(cluster, tolerance),
-            witnesses(cluster),
-            drains(cluster, quorum)
-        );
+        return format!("All is well: {}{}.", healthy(cluster, tolerance), idle_servers(cluster, quorum));
     };
     if problem.kind.level() == Level::Unavailable {
         return format!("Unavailable: {problem}.");
     }
     // These are no failures of servers, so it does not matter how many more may fail.
-    if matches!(
-        problem.kind,
-        ProblemKind::Slow
-            | ProblemKind::Stalled
-            | ProblemKind::Overloaded
-            | ProblemKind::ConnectionLimit
-            | ProblemKind::StoreFull
-            | ProblemKind::Gateway
-            | ProblemKind::FewReplicas
-            | ProblemKind::ReplicasDiffer
-    ) {
+    if (ProblemKind::ConnectionLimit..=ProblemKind::Stalled).contains(&problem.kind)
+        || matches!(problem.kind, ProblemKind::StoreFull | ProblemKind::FewReplicas | ProblemKind::ReplicasDiffer)
+    {
         return format!("Degraded: {problem}.");
     }
     let margin = match tolerance.servers {
@@ -56,7 +39,7 @@ pub(super) fn summary(
 }
 
 fn healthy(cluster: &Cluster<'_>, tolerance: &Tolerance) -> String {
-    let up = cluster.answers.keys().map(|name| cluster.machine(name)).collect::<BTreeSet<_>>().len();
+    let up = cluster.servers_of(cluster.answers.keys().copied()).len();
     if up == 1 {
         return "1 server is up, but it must not fail, as it is the only one".to_owned();
     }
@@ -71,38 +54,34 @@ fn healthy(cluster: &Cluster<'_>, tolerance: &Tolerance) -> String {
     format!("{up} servers are up, and any {} of them may fail{zones}", tolerance.servers)
 }
 
-/// Returns a clause on the witnesses, so that nobody takes the number of servers for the number of copies.
-fn witnesses(cluster: &Cluster<'_>) -> String {
-    let names = cluster.witnesses();
-    match names.len() {
-        0 => String::new(),
-        count => {
-            format!("; {} {} no copy", list(names), plural(count, "is a witness, and holds", "are witnesses, and hold"))
-        }
-    }
-}
-
-/// Returns a clause on the servers that are being drained, and one on those that may be stopped.
-fn drains(cluster: &Cluster<'_>, quorum: Option<&Quorum<'_>>) -> String {
+/// Returns clauses on witnesses and drains, so that nobody takes the number of servers for the number of copies.
+fn idle_servers(cluster: &Cluster<'_>, quorum: Option<&Quorum<'_>>) -> String {
     let asked = cluster.records().filter(|record| record.machine.is_empty() && record.standing == Standing::Draining);
     let (drained, draining): (Vec<&str>, Vec<&str>) = asked.map(|record| record.name.as_str()).partition(|name| {
         let mut threads = cluster.records().filter(|record| record.machine_name() == *name);
         threads.all(|record| cluster.is_drained(record)) && !quorum.is_some_and(|quorum| quorum.voters.contains(name))
     });
-    let clause = |names: &[&str], state: &str| match names.len() {
-        0 => String::new(),
-        count => format!("; {} {} {state}", list(names), plural(count, "is", "are")),
+    let clause = |names: &[&str], one, many| {
+        if names.is_empty() { String::new() } else { format!("; {}", subject(names, one, many)) }
     };
-    clause(&draining, "draining") + &clause(&drained, "drained")
+    clause(&cluster.witnesses(), "is a witness, and holds no copy", "are witnesses, and hold no copy")
+        + &clause(&draining, "is draining", "are draining")
+        + &clause(&drained, "is drained", "are drained")
 }
 
 pub(super) fn plural<T>(count: usize, one: T, many: T) -> T {
     if count == 1 { one } else { many }
 }
 
-/// Formats the cause for servers that are loading their journals.
-pub(super) fn are_starting(names: &[&str]) -> String {
-    format!("{} {} starting", list(names), plural(names.len(), "is", "are"))
+/// Formats names with the words that agree with their number: `a is down`, `a and b are down`.
+pub(super) fn subject(names: &[&str], one: &str, many: &str) -> String {
+    format!("{} {}", list(names), plural(names.len(), one, many))
+}
+
+/// Returns the advice for servers that are down, and whose data is needed.
+pub(super) fn start_or_give_up(names: &[&str]) -> String {
+    let (them, they_are, name) = if let [name] = names { ("it", "it is", *name) } else { ("them", "they are", "NAME") };
+    format!("start {them}; if {they_are} lost for good, see `star server remove {name} --lose-objects`")
 }
 
 /// Formats some of `total` stars as a subject with its verb: `star 3 is`, `stars 1 and 3 are`, `all stars are`.
@@ -110,7 +89,7 @@ pub(super) fn stars_are(stars: &[StarId], total: usize) -> String {
     match stars {
         [star] => format!("star {star} is"),
         _ if stars.len() == total => "all stars are".to_owned(),
-        _ if stars.len() > STARS_LISTED_MAX => format!("{} of {total} stars are", stars.len()),
+        _ if stars.len() > LISTED_STARS_MAX => format!("{} of {total} stars are", stars.len()),
         _ => format!("stars {} are", list(stars)),
     }
 }

@@ -2,7 +2,7 @@
 
 use star_core::{VERSION, network::Cause, status::list};
 
-use super::{Level, Problem, ProblemKind, text::plural};
+use super::{Level, Problem, ProblemKind, text::subject};
 use crate::status::ServerLine;
 
 /// Returns the problem of servers that have another protocol than this program, or wait for such servers.
@@ -10,9 +10,8 @@ pub(super) fn find(lines: &[ServerLine]) -> Option<Problem> {
     let with =
         |cause| lines.iter().filter(|line| line.cause == cause).map(|line| line.name.as_str()).collect::<Vec<_>>();
     let (older, newer, waiting) = (with(Cause::OlderRelease), with(Cause::NewerRelease), with(Cause::AwaitsUpgrade));
-    let run = |names: &[&str], release| {
-        let verb = plural(names.len(), "runs", "run");
-        format!("{} {verb} {release} release than this program (Star {VERSION})", list(names))
+    let run = |names: &[&str], age| {
+        format!("{} {age} release than this program (Star {VERSION})", subject(names, "runs", "run"))
     };
     let has_begun = !waiting.is_empty() || lines.iter().any(|line| line.own.is_some());
     let (cause, action) = if !newer.is_empty() {

@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use star_core::{planted::is_planted, status::list};
 
-use super::{Level, Problem, ProblemKind, cluster::Cluster, problem::Impact};
+use super::{Problem, ProblemKind, cluster::Cluster};
 use crate::format;
 
 /// A write that has waited this long is stalled.
@@ -31,10 +31,8 @@ pub(super) fn at_limits(cluster: &Cluster<'_>) -> Vec<Problem> {
 
 /// Returns the problem of old writes and of failed test writes, unless one of the `known` problems explains them.
 pub(super) fn stalled(cluster: &Cluster<'_>, known: &[Problem]) -> Option<Problem> {
-    let affects_writes = |problem: &Problem| {
-        problem.kind.level() == Level::Unavailable
-            || matches!(problem.impact(), Impact::WritesFail | Impact::WritesWait)
-    };
+    let affects_writes =
+        |problem: &Problem| problem.rank().0 <= ProblemKind::Stalled && problem.kind != ProblemKind::Gateway;
     // Writes wait for such a member until its lease has expired, and a problem names it already.
     let has_failed_member = cluster
         .records()
@@ -44,12 +42,9 @@ pub(super) fn stalled(cluster: &Cluster<'_>, known: &[Problem]) -> Option<Proble
         return None;
     }
     // A server without a lease may not know that it was removed, and keeps its old writes.
-    let ages = cluster
-        .answers
-        .iter()
-        .filter(|(name, _)| cluster.has_lease(name))
-        .map(|(name, own)| (*name, own.oldest_write_ms()));
-    let old = ages.filter(|(_, age_ms)| *age_ms >= STALLED_AFTER_MS);
+    let leased = cluster.answers.iter().filter(|(name, _)| cluster.has_lease(name));
+    let old =
+        leased.map(|(name, own)| (*name, own.oldest_write_ms())).filter(|(_, age_ms)| *age_ms >= STALLED_AFTER_MS);
     let failed = &cluster.status.failed_test_writes;
     let why = match old.clone().map(|(_, age_ms)| age_ms).max() {
         Some(age_ms) => format!("the oldest has waited for {}", format::uptime(Duration::from_millis(age_ms))),

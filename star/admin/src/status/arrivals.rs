@@ -28,9 +28,6 @@ pub struct Arrival {
 
 /// Who is on the way into which stars.
 pub(super) fn arriving(lines: &[ServerLine], stars: &[StarLine]) -> Vec<Arrival> {
-    if stars.iter().all(|star| star.on_the_way() == 0) {
-        return Vec::new();
-    }
     let sources = sources(lines, stars);
     lines.iter().filter_map(|line| arrival(line, &sources, stars)).collect()
 }

@@ -7,6 +7,11 @@ use crate::format;
 /// The most that `[cluster] stars` allows.
 const STARS_MAX: u64 = 1024;
 
+const ALL_HOLD_EVERYTHING: &str = "Another server would add none, because every server holds every object: limit the copies with \
+     `star server settings --replicas 3`";
+const FEW_SERVERS: &str = "Another server would add a replica, and no space";
+const FEW_STARS: &str = "One more server would add none, because the stars do not divide evenly; disks would";
+
 /// The disks of one machine, and the stars that it holds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Machine {
@@ -30,16 +35,9 @@ pub(crate) struct Capacity {
     stars: u64,
     #[serde(skip)]
     largest_bytes: u64,
+    /// Why a further server adds nothing.
     #[serde(skip)]
-    limit: Option<Limit>,
-}
-
-/// Why a further server adds nothing.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Limit {
-    AllHoldEverything,
-    FewServers,
-    FewStars,
+    limit: Option<&'static str>,
 }
 
 impl Capacity {
@@ -62,9 +60,9 @@ impl Capacity {
             best_star_bytes(&sizes, stars, replicas).saturating_sub(before).saturating_mul(stars);
         let limit = match replicas {
             _ if added_by_server_bytes > 0 => None,
-            0 => Some(Limit::AllHoldEverything),
-            _ if machines.len() < replicas => Some(Limit::FewServers),
-            _ => Some(Limit::FewStars),
+            0 => Some(ALL_HOLD_EVERYTHING),
+            _ if machines.len() < replicas => Some(FEW_SERVERS),
+            _ => Some(FEW_STARS),
         };
         Some(Self {
             usable_bytes: least(|machine| machine.capacity_bytes)?,
@@ -81,17 +79,8 @@ impl Capacity {
     pub(crate) fn sentence(&self) -> String {
         let [usable, free, added, largest] =
             [self.usable_bytes, self.free_bytes, self.added_by_server_bytes, self.largest_bytes].map(format::bytes);
-        let growth = match self.limit {
-            None => format!("Another server with {largest} would add up to {added}"),
-            Some(Limit::AllHoldEverything) => {
-                "Another server would add none, because every server holds every object: limit the copies with `star server settings --replicas 3`"
-                    .to_owned()
-            }
-            Some(Limit::FewServers) => "Another server would add a replica, and no space".to_owned(),
-            Some(Limit::FewStars) => {
-                "One more server would add none, because the stars do not divide evenly; disks would".to_owned()
-            }
-        };
+        let growth =
+            self.limit.map_or_else(|| format!("Another server with {largest} would add up to {added}"), str::to_owned);
         format!("usable space: {usable}, of which {free} is free. {growth}")
     }
 
@@ -129,7 +118,7 @@ fn best_star_bytes(sizes: &[u64], stars: u64, replicas: usize) -> u64 {
 mod tests {
     use super::*;
 
-    fn capacity(machines: &[(u64, u64)], stars: u64, replicas: usize) -> (u64, u64, Option<Limit>) {
+    fn capacity(machines: &[(u64, u64)], stars: u64, replicas: usize) -> (u64, u64, Option<&'static str>) {
         let machine = |(capacity_bytes, stars): &(u64, u64)| Machine {
             capacity_bytes: *capacity_bytes,
             free_bytes: 0,
@@ -157,10 +146,10 @@ mod tests {
 
     #[test]
     fn the_machine_that_fills_first_sets_the_limit() {
-        assert_eq!(capacity(&[(2400, 8), (4800, 8), (4800, 8)], 8, 0), (2400, 0, Some(Limit::AllHoldEverything)));
-        assert_eq!(capacity(&[(2400, 8); 2], 8, 3), (2400, 0, Some(Limit::FewServers)));
+        assert_eq!(capacity(&[(2400, 8), (4800, 8), (4800, 8)], 8, 0), (2400, 0, Some(ALL_HOLD_EVERYTHING)));
+        assert_eq!(capacity(&[(2400, 8); 2], 8, 3), (2400, 0, Some(FEW_SERVERS)));
         assert_eq!(capacity(&[(2400, 8); 3], 8, 3), (2400, 800, None));
-        assert_eq!(capacity(&[(2400, 4); 6], 8, 3), (4800, 0, Some(Limit::FewStars)));
+        assert_eq!(capacity(&[(2400, 4); 6], 8, 3), (4800, 0, Some(FEW_STARS)));
         assert_eq!(capacity(&[(2400, 4), (2400, 4), (4800, 8), (4800, 8)], 8, 3), (4800, 1600, None));
     }
 }

@@ -3,7 +3,7 @@
 mod arrivals;
 pub mod buckets;
 mod capacity;
-mod damage;
+pub mod damage;
 pub mod gateways;
 pub mod key_index;
 pub mod memory;
@@ -18,23 +18,22 @@ mod tests;
 
 use std::{collections::BTreeMap, path::Path, time::Duration};
 
+use futures_util::future::join_all;
 use serde::Serialize;
 use star_control::{ClusterState, ServerRecord};
 use star_core::{
-    ServerId, machine,
-    network::{Cause, NetworkError, is_name},
+    ServerId, View, machine,
+    network::{Cause, ClientOptions, NetworkError, TcpClient, is_name},
     security::Credentials,
-    status::{Readiness, ServerStatus},
+    status::{PlaneStatus, Readiness, ServerStatus},
 };
-use tokio::task::JoinSet;
 
 pub use self::{
     arrivals::Arrival,
-    damage::Damage,
-    request::{ask, ask_through, single_client, test_writes},
+    request::{ask_through, single_client, test_writes},
 };
 use self::{
-    request::client_with_timeouts,
+    request::client_options,
     storage::{Storage, split_name},
 };
 use crate::health::{Assessment, ProblemKind, judge, newest_state};
@@ -91,9 +90,14 @@ impl ClusterStatus {
         leased.flat_map(|own| &own.stars).any(|own| own.id.0 == star && own.serving)
     }
 
+    /// Returns whether a star that once had members has none.
+    pub fn has_lost_star(&self) -> bool {
+        newest(&self.servers).is_some_and(|state| state.stars.iter().any(View::is_lost))
+    }
+
     /// Sorts the servers by name, so that their order does not depend on which were asked first. `s2` comes before `s10`.
     /// Servers that are known only by their address come last.
-    pub fn sort_by_name(&mut self) {
+    fn sort_by_name(&mut self) {
         let split = |part: &str| {
             let stem = part.trim_end_matches(|one: char| one.is_ascii_digit());
             (stem.to_owned(), part[stem.len()..].parse::<u64>().ok(), part.to_owned())
@@ -133,7 +137,7 @@ impl ClusterStatus {
 }
 
 /// One server of the cluster.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Default, Serialize)]
 pub struct ServerLine {
     /// Its name.
     pub name: String,
@@ -171,44 +175,28 @@ pub struct ServerLine {
 impl ServerLine {
     /// Returns the line of a server that gave no status.
     pub fn new(name: String, addr: String, state: &'static str) -> Self {
-        Self {
-            name,
-            addr,
-            pid: None,
-            state,
-            version: None,
-            is_exposed: false,
-            note: None,
-            error: None,
-            cause: Cause::Other,
-            has_lost_store: false,
-            exit_error: None,
-            own: None,
-        }
+        Self { name, addr, state, ..Self::default() }
     }
 
     /// Returns the line of a server that has responded at `addr`.
     fn of_status(own: ServerStatus, addr: String) -> Self {
         let state = match own.readiness() {
-            Readiness::Starting { .. } => STARTING,
-            Readiness::NoLease => NO_LEASE,
-            Readiness::Joining { .. } => JOINING,
+            Readiness::Starting { .. } => "starting",
+            Readiness::NoLease => "no lease",
+            Readiness::Joining { .. } => "joining",
             Readiness::Ready { .. } => UP,
         };
-        let lost_store = lost_store(&own, &addr).map(machine::lost_store);
-        let has_lost_store = lost_store.is_some();
-        let notes = own.plane.iter().filter_map(|plane| plane.note()).chain(lost_store);
-        let note = notes.reduce(|all, next| format!("{all}; {next}"));
-        let line = Self::new(own.name.clone(), addr, state);
-        Self {
+        let lost_store = lost_store(&own, &addr);
+        let notes = own.plane.iter().filter_map(PlaneStatus::note).chain(lost_store.map(machine::lost_store));
+        let line = Self {
             pid: own.record().map(|record| record.pid),
             version: Some(own.version.clone()).filter(|version| !version.is_empty()),
             is_exposed: own.is_open && own.listens_at.is_some_and(|at| !at.ip().is_loopback()),
-            note,
-            has_lost_store,
-            own: Some(own),
-            ..line
-        }
+            note: notes.reduce(|all, next| format!("{all}; {next}")),
+            has_lost_store: lost_store.is_some(),
+            ..Self::new(own.name.clone(), addr, state)
+        };
+        Self { own: Some(own), ..line }
     }
 
     /// Returns the line of a server whose status request has failed.
@@ -219,7 +207,7 @@ impl ServerLine {
             NetworkError::Unreachable { cause: Cause::TimedOut | Cause::DnsTimedOut, .. } if is_name(&addr) => {
                 (SILENT, None)
             }
-            NetworkError::Unreachable { reason, cause: Cause::AwaitsUpgrade, .. } => (WAITING, Some(reason)),
+            NetworkError::Unreachable { reason, cause: Cause::AwaitsUpgrade, .. } => ("waiting", Some(reason)),
             NetworkError::TimedOut { .. } => (SILENT, None),
             NetworkError::Unexpected { reason, .. } => (REFUSED, Some(reason)),
             NetworkError::Unreachable { reason, .. } | NetworkError::Broken { reason, .. } if cause.is_refusal() => {
@@ -270,13 +258,9 @@ pub(crate) const SILENT: &str = "no answer";
 const DEMOTED: &str = "demoted";
 const DOWN: &str = "down";
 const REFUSED: &str = "refused";
-const WAITING: &str = "waiting";
-const STARTING: &str = "starting";
-const NO_LEASE: &str = "no lease";
-const JOINING: &str = "joining";
 
 /// Asks these servers, by name and address, and all others of their cluster. A server whose name is not known goes by
-/// its address until it says its name.
+/// its address until it says its name. The result is sorted by name.
 pub async fn gather_with(known: &[(String, String)], timeout: Duration, credentials: &Credentials) -> ClusterStatus {
     let mut lines = ask_all(known.to_vec(), timeout, credentials).await;
     let state = newest(&lines).cloned();
@@ -295,11 +279,10 @@ pub async fn gather_with(known: &[(String, String)], timeout: Duration, credenti
         }
     }
     name_silent(&mut lines);
-    sort_by_machine(&mut lines);
-    let stars = stars(&lines);
-    let arriving = arrivals::arriving(&lines, &stars);
-    let storage = Box::new(Storage::of(&lines, &stars));
-    let mut cluster = ClusterStatus { servers: lines, stars, arriving, storage, ..ClusterStatus::default() };
+    let mut cluster = ClusterStatus { stars: stars(&lines), servers: lines, ..ClusterStatus::default() };
+    cluster.sort_by_name();
+    cluster.arriving = arrivals::arriving(&cluster.servers, &cluster.stars);
+    *cluster.storage = Storage::of(&cluster.servers, &cluster.stars);
     let health = judge(&cluster);
     for line in &mut cluster.servers {
         let is_named = |kind, name: &str| {
@@ -343,23 +326,22 @@ fn plane(lines: &[ServerLine], health: &Assessment) -> Option<PlaneLine> {
     Some(PlaneLine { backend: backend.clone(), leader, voters: health.voters.keys().cloned().collect() })
 }
 
-/// Asks all at once; the answers come in the order of `servers`.
+/// Asks all at once.
 async fn ask_all(servers: Vec<(String, String)>, timeout: Duration, credentials: &Credentials) -> Vec<ServerLine> {
-    let mut asked = JoinSet::new();
-    for (place, (name, addr)) in servers.into_iter().enumerate() {
+    let ask = |(name, addr): (String, String)| {
         // A connection to a name times out first, because its error says whether DNS is the cause.
         let connect_timeout = if is_name(&addr) { timeout.mul_f64(0.9) } else { timeout };
-        let client = client_with_timeouts(&addr, connect_timeout, timeout, credentials);
-        asked.spawn(async move {
+        let client =
+            TcpClient::new(addr.clone(), ClientOptions { connect_timeout, ..client_options(timeout, credentials) });
+        async move {
             match ask_through(&client).await {
-                Ok(own) => (place, ServerLine::of_status(own, addr)),
-                Err(error) => (place, ServerLine::of_error(name, addr, error)),
+                Ok(own) => ServerLine::of_status(own, addr),
+                Err(error) => ServerLine::of_error(name, addr, error),
             }
-        });
-    }
-    let mut answers = asked.join_all().await;
-    answers.sort_by_key(|(place, _)| *place);
-    answers.into_iter().map(|(_, line)| line).collect()
+        }
+    };
+    let requests: Vec<_> = servers.into_iter().map(ask).collect();
+    join_all(requests).await
 }
 
 /// Returns the path of a server's store file if that has been removed.
@@ -374,32 +356,15 @@ pub fn newest(lines: &[ServerLine]) -> Option<&ClusterState> {
     newest_state(lines.iter().filter_map(|line| line.own.as_ref()))
 }
 
-fn states(lines: &[ServerLine]) -> impl Iterator<Item = &ClusterState> {
-    lines.iter().filter_map(|line| line.own.as_ref()?.cluster.as_ref())
-}
-
 /// Servers that did not answer and are known by their address only get the name that the others know them by.
 fn name_silent(lines: &mut [ServerLine]) {
-    let names: BTreeMap<String, String> = states(lines)
-        .flat_map(|cluster| &cluster.servers)
-        .map(|record| (record.addr.clone(), record.name.clone()))
-        .collect();
+    let records = lines.iter().filter_map(|line| line.own.as_ref()?.cluster.as_ref()).flat_map(|state| &state.servers);
+    let names: BTreeMap<String, String> = records.map(|record| (record.addr.clone(), record.name.clone())).collect();
     for line in lines.iter_mut().filter(|line| line.own.is_none()) {
         if let Some(name) = names.get(&line.addr) {
             line.name.clone_from(name);
         }
     }
-}
-
-/// Puts the servers of one machine behind its first.
-fn sort_by_machine(lines: &mut [ServerLine]) {
-    let machines: BTreeMap<String, String> = states(lines)
-        .flat_map(|cluster| &cluster.servers)
-        .map(|record| (record.name.clone(), record.machine_name().to_owned()))
-        .collect();
-    let places: BTreeMap<String, usize> = lines.iter().enumerate().map(|(at, line)| (line.name.clone(), at)).collect();
-    let place = |name: &String| places.get(machines.get(name).unwrap_or(name)).or_else(|| places.get(name)).copied();
-    lines.sort_by_cached_key(|line| place(&line.name));
 }
 
 fn stars(lines: &[ServerLine]) -> Vec<StarLine> {

@@ -122,15 +122,11 @@ impl Moves {
 
     /// Returns the sentence on the moves that proceed, if there are any.
     pub fn progress(&self) -> Option<String> {
-        let time = self.remaining_seconds.map(|seconds| format!(", about {}", format::uptime(rounded(seconds))));
+        let time =
+            self.remaining_seconds.map_or_default(|seconds| format!(", about {}", format::uptime(rounded(seconds))));
         let copies = if self.copies == 1 { "1 copy".to_owned() } else { format!("{} copies", self.copies) };
-        (self.remaining_bytes > 0).then(|| {
-            format!(
-                "left to move: {} in {copies} of stars{}",
-                format::bytes(self.remaining_bytes),
-                time.unwrap_or_default()
-            )
-        })
+        let bytes = format::bytes(self.remaining_bytes);
+        (self.remaining_bytes > 0).then(|| format!("left to move: {bytes} in {copies} of stars{time}"))
     }
 }
 

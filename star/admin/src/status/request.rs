@@ -13,27 +13,14 @@ use star_core::{
 
 use super::{ClusterStatus, StarLine};
 
-/// Asks one server for its status.
-pub async fn ask(addr: &str, timeout: Duration) -> Result<ServerStatus, NetworkError> {
-    ask_through(&single_client(addr, timeout, &Credentials::none())).await
-}
-
 /// Returns a client with one connection, and one timeout for everything.
 pub fn single_client(addr: &str, timeout: Duration, credentials: &Credentials) -> TcpClient {
-    client_with_timeouts(addr, timeout, timeout, credentials)
+    TcpClient::new(addr.to_owned(), client_options(timeout, credentials))
 }
 
-pub(super) fn client_with_timeouts(
-    addr: &str,
-    connect_timeout: Duration,
-    request_timeout: Duration,
-    credentials: &Credentials,
-) -> TcpClient {
-    let credentials = credentials.clone();
-    TcpClient::new(
-        addr.to_owned(),
-        ClientOptions { pool_size: 1, connect_timeout, request_timeout, credentials, ..ClientOptions::default() },
-    )
+pub(super) fn client_options(timeout: Duration, credentials: &Credentials) -> ClientOptions {
+    let (connect_timeout, request_timeout, credentials) = (timeout, timeout, credentials.clone());
+    ClientOptions { pool_size: 1, connect_timeout, request_timeout, credentials, ..ClientOptions::default() }
 }
 
 /// Asks the server of this client for its status.

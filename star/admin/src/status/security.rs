@@ -49,28 +49,17 @@ pub(crate) fn expiring_certificates(lines: &[ServerLine]) -> impl Iterator<Item 
     })
 }
 
-/// The IP addresses of clients without a key, as lists for a message.
-pub struct AnonymousClients {
-    /// Those that are connected now.
-    pub connected: Option<String>,
-    /// Those that were connected recently, but are not now.
-    pub recent: Option<String>,
-}
-
-/// Collects the clients without a key from the servers' statuses.
-pub fn anonymous_clients(lines: &[ServerLine]) -> AnonymousClients {
+/// Lists the IP addresses of the clients without a key that are connected now, or of those that only were recently.
+pub fn anonymous_clients(lines: &[ServerLine], is_connected: bool) -> Option<String> {
     let mut all = BTreeMap::<IpAddr, usize>::new();
     for client in machines(lines).filter_map(|(_, status)| status).flat_map(|status| &status.anonymous) {
         *all.entry(client.ip).or_default() += client.connections;
     }
-    let list = |is_connected: bool| {
-        let ips: Vec<_> =
-            all.iter().filter(|(_, count)| (**count > 0) == is_connected).map(|(ip, _)| ip.to_string()).collect();
-        let more =
-            if ips.len() > ADDRESSES_MAX { format!(" and {} more", ips.len() - ADDRESSES_MAX) } else { String::new() };
-        (!ips.is_empty()).then(|| ips[..ips.len().min(ADDRESSES_MAX)].join(", ") + &more)
-    };
-    AnonymousClients { connected: list(true), recent: list(false) }
+    let ips: Vec<_> =
+        all.iter().filter(|(_, count)| (**count > 0) == is_connected).map(|(ip, _)| ip.to_string()).collect();
+    let more =
+        if ips.len() > ADDRESSES_MAX { format!(" and {} more", ips.len() - ADDRESSES_MAX) } else { String::new() };
+    (!ips.is_empty()).then(|| ips[..ips.len().min(ADDRESSES_MAX)].join(", ") + &more)
 }
 
 impl<'a> Summary<'a> {
@@ -119,7 +108,7 @@ impl<'a> Summary<'a> {
             let names = prefixes.iter().map(|prefix| format!("{prefix:?}")).collect::<Vec<_>>().join(" or ");
             format!("the key {} has rights on every bucket whose name begins with {names}", format::printable(key))
         }));
-        let AnonymousClients { connected, recent } = anonymous_clients(self.lines);
+        let [connected, recent] = [true, false].map(|is_connected| anonymous_clients(self.lines, is_connected));
         sentences.extend(connected.map(|ips| format!("connected without a key: {ips}")));
         sentences.extend(recent.map(|ips| format!("connected without a key in the last ten minutes: {ips}")));
         let mut refused = BTreeMap::<&str, u64>::new();
@@ -132,9 +121,6 @@ impl<'a> Summary<'a> {
         sentences.extend(
             refused.reduce(|all, one| format!("{all}, {one}")).map(|all| format!("refused since the start: {all}")),
         );
-        for (name, status) in &self.servers {
-            sentences.extend(status.note.as_ref().map(|note| format!("{name}: {note}")));
-        }
         sentences
     }
 }

@@ -26,7 +26,7 @@ use crate::{
 };
 
 /// A longer list of stars is given as a count.
-const LISTED_STARS_MAX: usize = 8;
+pub(crate) const LISTED_STARS_MAX: usize = 8;
 
 /// The space that the drain of a disk must leave on the other disks.
 pub const DRAIN_FREE_BYTES_MIN: u64 = 256 << 20;
@@ -45,9 +45,6 @@ pub struct Storage {
     capacity: Option<Capacity>,
     /// By the names of the servers, with their further write threads.
     pub disks: BTreeMap<String, Vec<DiskStatus>>,
-    /// By the names of the write threads. A disk may have failed for only some of them.
-    #[serde(skip)]
-    pub disks_of_threads: BTreeMap<String, Vec<DiskStatus>>,
     waits: Vec<Wait>,
     /// What is left to move between servers.
     pub moves: Moves,
@@ -75,7 +72,6 @@ impl Storage {
             let (own, placement) = (&status.storage, &status.placement);
             replicas = replicas.max(placement.replicas);
             add_space(machines.entry(split_name(name).0).or_default(), own, placement, sharing_journals(own, lines));
-            storage.disks_of_threads.insert(name.clone(), own.disks.clone());
             storage.add_disks(split_name(name).0, own.disks.clone());
             storage.key_indexes.insert(name.clone(), own.key_index.clone());
             storage.archive_advice.extend(archive_advice(&own.findings).map(|advice| (name.clone(), advice)));
@@ -137,27 +133,21 @@ impl Storage {
         }
     }
 
-    /// Returns whether a problem is only the absence of servers in maintenance.
+    /// Returns whether all servers of a problem are in maintenance.
     pub(crate) fn is_planned(&self, problem: &Problem) -> bool {
         let is_announced =
             |name: &String| self.waits.iter().any(|wait| wait.server == *name && wait.maintenance_ms > 0);
-        problem.kind == ProblemKind::Down && problem.servers.iter().all(is_announced)
+        problem.servers.iter().all(is_announced)
     }
 
     /// Returns advice for each server whose announced maintenance has not ended.
     pub(crate) fn maintenance_advice(&self) -> impl Iterator<Item = Problem> {
-        self.waits.iter().filter(|wait| wait.maintenance_ms > 0).map(
-            |Wait { server, maintenance_ms, no_copy, .. }| {
-                let until = deadline(Duration::from_millis(*maintenance_ms));
-                let action = format!("`star server maintenance {server} --end` ends it{}", no_copy_risk(*no_copy));
-                Problem::new(
-                    ProblemKind::Maintenance,
-                    &[server],
-                    format!("{server} is in maintenance until {until}"),
-                    action,
-                )
-            },
-        )
+        self.waits.iter().filter(|wait| wait.maintenance_ms > 0).map(|wait| {
+            let (server, until) = (&wait.server, deadline(Duration::from_millis(wait.maintenance_ms)));
+            let action = format!("`star server maintenance {server} --end` ends it{}", no_copy_risk(wait.no_copy));
+            let cause = format!("{server} is in maintenance until {until}");
+            Problem::new(ProblemKind::Maintenance, &[server], cause, action)
+        })
     }
 
     /// Returns what to do about a problem of a write thread's disks, if its data disks or old copies are the cause. `action` is the
@@ -178,14 +168,10 @@ impl Storage {
         for (name, disks) in &self.disks {
             lines.extend(self.archive_advice.get(name).map(|advice| format!("{name}: to free space, {advice}")));
             lines.extend(space_line(name, disks));
-            let draining = disks.iter().filter(|disk| disk.state == DiskState::Draining);
-            lines.extend(draining.map(|disk| {
-                format!(
-                    "{name}: the disk {} is draining, with {} left",
-                    disk.directory,
-                    format::bytes(disk.value_bytes)
-                )
-            }));
+            for disk in disks.iter().filter(|disk| disk.state == DiskState::Draining) {
+                let left = format::bytes(disk.value_bytes);
+                lines.push(format!("{name}: the disk {} is draining, with {left} left", disk.directory));
+            }
         }
         for (name, index) in self.key_indexes.iter().filter(|(_, index)| !index.stars.is_empty()) {
             if has_details || index.compaction.as_ref().is_some_and(|compaction| !compaction.error.is_empty()) {

@@ -22,10 +22,7 @@ use crate::{
     connection,
     error::{CliError, CliResult, Exit},
     output, settings,
-    status::{
-        self, ClusterStatus,
-        storage::{DRAIN_FREE_BYTES_MIN, Storage},
-    },
+    status::{self, ClusterStatus, storage::DRAIN_FREE_BYTES_MIN},
 };
 
 const EXAMPLES: &str = "\
@@ -246,9 +243,9 @@ impl Command<'_> {
         if journals.role_of(directory)? == DiskRole::Removed && !journals.is_own(directory) {
             return self.done(journals, directory, "removed", "is no longer in use");
         }
-        let storage = self.cluster().storage;
-        check_not_failed(journals, directory, &storage)?;
-        check_space(journals, directory, storage.disks.get(&journals.server).map_or(&[], Vec::as_slice))?;
+        let cluster = self.cluster();
+        check_not_failed(journals, directory, &cluster)?;
+        check_space(journals, directory, cluster.storage.disks.get(&journals.server).map_or(&[], Vec::as_slice))?;
         journals.set_role(directory, DiskRole::Draining)?;
         let mut shown_at = None;
         while waits && journals.role_of(directory)? == DiskRole::Draining {
@@ -276,9 +273,9 @@ impl Command<'_> {
     }
 
     fn show_progress(&self, journals: &Journals, directory: &Path) -> Result<(), CliError> {
-        let storage = self.cluster().storage;
-        check_not_failed(journals, directory, &storage)?;
-        let disk = storage.disks.get(&journals.server).map(|disks| journals.pick(disks, directory));
+        let cluster = self.cluster();
+        check_not_failed(journals, directory, &cluster)?;
+        let disk = cluster.storage.disks.get(&journals.server).map(|disks| journals.pick(disks, directory));
         let progress = match disk {
             None => format!("waiting for server {}, which does not respond", journals.server),
             Some(disk) => format!("{} left", output::bytes(disk.map_or(0, |disk| disk.value_bytes))),
@@ -292,27 +289,23 @@ impl Command<'_> {
     /// Fails if the disk may have the last copy of a value.
     fn check_removable(&self, journals: &Journals, directory: &Path) -> Result<(), CliError> {
         let deadline = Clock.now() + COUNT_TIMEOUT;
-        let is_counting = |storage: &Storage| {
-            journals
-                .threads()
-                .filter_map(|name| storage.disks_of_threads.get(name))
-                .flatten()
-                .any(|disk| disk.is_counting)
+        let is_counting = |cluster: &ClusterStatus| {
+            journals.threads().filter_map(|name| disks_of(cluster, name)).flatten().any(|disk| disk.is_counting)
         };
-        while is_counting(&self.cluster().storage) && Clock.now() < deadline {
+        while is_counting(&self.cluster()) && Clock.now() < deadline {
             self.pause();
         }
-        let ClusterStatus { servers, storage, .. } = self.cluster();
-        let threads = servers.iter().filter(|line| journals.threads().any(|name| name == line.name));
+        let cluster = self.cluster();
+        let threads = cluster.servers.iter().filter(|line| journals.threads().any(|name| name == line.name));
         let damaged: u64 =
             threads.filter_map(|line| line.own.as_ref()?.journal).map(|journal| journal.damaged_values).sum();
-        let is_missing = |name: &&str| !storage.disks_of_threads.contains_key(*name);
+        let is_missing = |name: &&str| disks_of(&cluster, name).is_none();
         let (why, hint) = if let Some(name) = journals.threads().find(is_missing) {
             (format!("server {name} does not respond"), "start it, or use --force")
-        } else if let Some(name) = working_thread(journals, directory, &storage) {
+        } else if let Some(name) = working_thread(journals, directory, &cluster) {
             (format!("it works for server {name}"), "`star disk drain` moves its values, and then removes it")
         } else if damaged > 0 {
-            let bound = if is_counting(&storage) { "at least " } else { "" };
+            let bound = if is_counting(&cluster) { "at least " } else { "" };
             (
                 format!(
                     "{bound}{} values are not repaired yet, and it may have their last copy",
@@ -366,18 +359,23 @@ fn has_failed(DiskStatus { directory, cause, .. }: &DiskStatus) -> CliError {
         ))
 }
 
+/// Returns the disks of a write thread, if it has responded.
+fn disks_of<'c>(cluster: &'c ClusterStatus, thread: &str) -> Option<&'c [DiskStatus]> {
+    Some(cluster.statuses().find(|own| own.name == thread)?.storage.disks.as_slice())
+}
+
 /// Returns a write thread that has the disk, and for which it has not failed.
-fn working_thread<'j>(journals: &'j Journals, directory: &Path, storage: &Storage) -> Option<&'j str> {
-    let state_at = |name: &str| Some(journals.pick(storage.disks_of_threads.get(name)?, directory)?.state);
+fn working_thread<'j>(journals: &'j Journals, directory: &Path, cluster: &ClusterStatus) -> Option<&'j str> {
+    let state_at = |name: &str| Some(journals.pick(disks_of(cluster, name)?, directory)?.state);
     journals.threads().find(|name| state_at(name).is_some_and(|state| state != DiskState::Failed))
 }
 
 /// Fails if the disk has failed for every write thread that has it.
-fn check_not_failed(journals: &Journals, directory: &Path, storage: &Storage) -> Result<(), CliError> {
-    let disk = storage.disks.get(&journals.server).and_then(|disks| journals.pick(disks, directory));
+fn check_not_failed(journals: &Journals, directory: &Path, cluster: &ClusterStatus) -> Result<(), CliError> {
+    let disk = cluster.storage.disks.get(&journals.server).and_then(|disks| journals.pick(disks, directory));
     let failed = disk.filter(|disk| disk.state == DiskState::Failed);
     failed
-        .filter(|_| working_thread(journals, directory, storage).is_none())
+        .filter(|_| working_thread(journals, directory, cluster).is_none())
         .map_or(Ok(()), |disk| Err(has_failed(disk)))
 }
 

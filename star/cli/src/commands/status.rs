@@ -5,18 +5,17 @@ mod loading;
 use std::{collections::BTreeMap, io, time::Duration};
 
 use clap::Args;
-use serde::Serialize;
+use serde_json::{Value, json};
 use star::Transport;
 use star_admin::{
     backups::Backups,
     health::{Assessment, Level, ProblemKind, judge},
-    status::{Damage, LOADING, gateways::Gateways, test_writes},
+    status::{LOADING, damage, test_writes},
 };
 use star_core::{
     Clock,
     config::Config,
     status::ServerStatus,
-    storage::SettingsStatus,
     store::{JournalUsage, ReaderIo, ReadersUsage},
 };
 use tokio::runtime::Runtime;
@@ -30,9 +29,9 @@ use crate::{
     restart::{self, FailureFile},
     settings,
     status::{
-        self, ClusterStatus, ServerLine, UP,
+        self, ClusterStatus, UP,
         buckets::{Buckets, Unknown},
-        memory::Memory,
+        memory,
         security::Summary,
     },
 };
@@ -81,28 +80,6 @@ pub(crate) struct StatusArgs {
     wait: Option<Duration>,
 }
 
-/// The output of `--json`.
-#[derive(Serialize)]
-struct Report<'a> {
-    #[serde(flatten)]
-    cluster: &'a ClusterStatus,
-    #[serde(flatten)]
-    damage: &'a Damage,
-    health: &'a Assessment,
-    security: Summary<'a>,
-    settings: Option<&'a SettingsStatus>,
-    memory: &'a Memory,
-    gateways: &'a Gateways,
-    buckets: Option<&'a Buckets>,
-    /// Why `buckets` is `None`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    buckets_error: Option<String>,
-    backups: Option<&'a Backups>,
-    /// Why `backups` is `None`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    backups_error: Option<String>,
-}
-
 pub(crate) fn run(global: &GlobalArgs, args: &StatusArgs) -> CliResult {
     let config = settings::load(global)?;
     let runtime = connection::runtime()?;
@@ -128,11 +105,9 @@ fn attempt(
     let credentials = config.client_credentials();
     let mut cluster = runtime.block_on(status::gather_with(&known, args.timeout, &credentials));
     add_local_facts(&mut cluster, global, config);
-    let is_loading = cluster.servers.iter().any(|server| server.state == LOADING);
-    let is_upgrade = cluster.servers.iter().any(|server| server.cause.is_about_upgrade());
+    let has_reason = cluster.servers.iter().any(|server| server.state == LOADING || server.cause.is_about_upgrade());
     if cluster.servers.iter().all(|server| server.own.is_none() && server.exit_error.is_none())
-        && !is_loading
-        && !is_upgrade
+        && !has_reason
         && let Some((addr, why)) =
             cluster.servers.iter().find_map(|server| Some((&server.addr, server.error.as_ref()?)))
     {
@@ -140,8 +115,6 @@ fn attempt(
     }
     // Those that were asked for by address are shown in any case.
     let strangers = if global.connect.is_empty() { cluster.take_out_strangers() } else { Vec::new() };
-    cluster.sort_by_name();
-    let damage = Damage::of(&cluster);
     let options = connection::without_frame_limit(connection::options(config, args.timeout, Transport::Tcp));
     let (failed_test_writes, buckets, backups) = runtime.block_on(futures_util::future::join3(
         test_writes(&cluster, args.timeout, &credentials),
@@ -149,48 +122,27 @@ fn attempt(
         Backups::gather(&cluster, options, args.timeout),
     ));
     cluster.failed_test_writes = failed_test_writes;
-    let backup_lines = match &backups {
-        Ok(backups) => backups.lines(),
-        Err(Unknown::Unavailable) => Vec::new(),
-        Err(why) => vec![format!("the last backup is not shown: {why}")],
-    };
-    let bucket_lines = match &buckets {
-        Ok(buckets) => buckets.lines(args.details),
-        // The first line says so.
-        Err(Unknown::Unavailable) => Vec::new(),
-        Err(why) => vec![format!("public buckets and quotas are not shown: {why}")],
-    };
     let health = judge(&cluster);
     if may_retry && health.level != Level::Ok {
         return Ok(None);
     }
-    let memory = Memory::of(&cluster);
-    let print_all = || {
-        print(&cluster, &health, args.details)?;
+    let printed = if global.json {
+        let mut report = report(&cluster, &health);
+        add_field(&mut report, "buckets", buckets.map(|buckets| json!(buckets)));
+        add_field(&mut report, "backups", backups.map(|backups| json!(backups)));
+        output::json_line(&report)
+    } else {
         let mut lines = health.gateways.lines();
         lines.extend(cluster.storage.lines(args.details));
-        lines.extend(memory.lines().filter(|_| args.details));
-        lines.into_iter().chain(backup_lines).chain(bucket_lines).try_for_each(output::line)
-    };
-    let printed = if global.json {
-        output::json_line(&Report {
-            cluster: &cluster,
-            damage: &damage,
-            health: &health,
-            security: Summary::of(&cluster.servers),
-            settings: cluster.storage.settings.as_ref(),
-            memory: &memory,
-            gateways: &health.gateways,
-            buckets: buckets.as_ref().ok(),
-            buckets_error: buckets.as_ref().err().map(ToString::to_string),
-            backups: backups.as_ref().ok(),
-            backups_error: backups.as_ref().err().map(ToString::to_string),
-        })
-    } else if strangers.is_empty() {
-        print_all()
-    } else {
-        let strangers = format!("in the configuration, but not in this cluster: {}", strangers.join(" "));
-        print_all().and_then(|()| output::line(strangers))
+        if args.details {
+            lines.extend(memory::by_server(&cluster).into_iter().map(|(name, usage)| memory::line(name, usage)));
+        }
+        lines.extend(lines_or_reason("the last backup is", backups.map(|backups| backups.lines())));
+        lines.extend(lines_or_reason("public buckets and quotas are", buckets.map(|all| all.lines(args.details))));
+        if !strangers.is_empty() {
+            lines.push(format!("in the configuration, but not in this cluster: {}", strangers.join(" ")));
+        }
+        print(&cluster, &health, args.details).and_then(|()| lines.into_iter().try_for_each(output::line))
     };
     match printed {
         // A closed pipe counts as success elsewhere, but `star status --check | head -1` must keep its exit code.
@@ -199,16 +151,45 @@ fn attempt(
     }
     if cluster.servers.iter().any(|server| server.own.is_some()) {
         return Ok(Some(match (args.check, health.level) {
-            (false, _) if damage.has_lost_star() => Exit::Error,
+            (false, _) if cluster.has_lost_star() => Exit::Error,
             (false, _) | (true, Level::Ok) => Exit::Done,
             (true, Level::Degraded) => Exit::Degraded,
             (true, _) => Exit::Error,
         }));
     }
-    if !is_loading && !is_upgrade {
+    if !has_reason {
         output::note(no_answer(global, config, &known));
     }
     Ok(Some(Exit::Error))
+}
+
+/// Returns the output of `--json`, without what is read from system keys.
+fn report(cluster: &ClusterStatus, health: &Assessment) -> Value {
+    let mut report = json!(cluster);
+    report["unserved"] = damage::unserved(cluster).into();
+    report["journals"] = damage::journals(cluster).into();
+    report["health"] = json!(health);
+    report["security"] = json!(Summary::of(&cluster.servers));
+    report["settings"] = json!(cluster.storage.settings);
+    report["memory"] = json!(memory::by_server(cluster));
+    report["gateways"] = json!(health.gateways);
+    report
+}
+
+/// Adds a field. If its value is not known, it is `null`, and `NAME_error` says why.
+fn add_field(report: &mut Value, name: &str, value: Result<Value, Unknown>) {
+    if let Err(why) = &value {
+        report[format!("{name}_error")] = why.to_string().into();
+    }
+    report[name] = value.unwrap_or_default();
+}
+
+/// Returns the lines on a subject, or why it is not shown. In an outage the first line says that.
+fn lines_or_reason(subject: &str, lines: Result<Vec<String>, Unknown>) -> Vec<String> {
+    match lines {
+        Err(Unknown::Unavailable) => Vec::new(),
+        lines => lines.unwrap_or_else(|why| vec![format!("{subject} not shown: {why}")]),
+    }
 }
 
 /// Adds what only this command knows: its own flags, and why servers of this machine do not answer.
@@ -271,16 +252,6 @@ pub(super) fn print(cluster: &ClusterStatus, health: &Assessment, has_details: b
             output::line(format!("{}: the link from {from} is slow, so values are routed around it", own.name))?;
         }
     }
-    for (name, journal) in cluster.servers.iter().filter_map(|server| Some((&server.name, journal(server)?))) {
-        let what = match journal {
-            JournalUsage { is_tight: true, .. } => "nearly full: delete objects, or other files on that disk",
-            JournalUsage { is_slow: true, .. } => "slow: check the kernel log",
-            _ => continue,
-        };
-        output::line(format!(
-            "{name}: the journal disk is {what}. The other servers continue without this one where possible"
-        ))?;
-    }
     Summary::of(&cluster.servers).sentences().into_iter().try_for_each(output::line)?;
     let exposed: Vec<_> =
         cluster.servers.iter().filter(|server| server.is_exposed).map(|server| &*server.name).collect();
@@ -290,12 +261,9 @@ pub(super) fn print(cluster: &ClusterStatus, health: &Assessment, has_details: b
             "open to the network: {exposed}. Anyone who can reach their ports can read, overwrite and delete every object"
         ))?;
     }
-    let noted = cluster
-        .servers
-        .iter()
-        .filter_map(|server| Some((&server.name, server.note.as_ref().or(server.error.as_ref())?)));
+    let noted = cluster.servers.iter().filter_map(|it| Some((&it.name, it.note.as_ref().or(it.error.as_ref())?)));
     noted.into_iter().try_for_each(|(name, note)| output::line(format!("{name}: {note}")))?;
-    Damage::of(cluster).lines(has_details).into_iter().try_for_each(output::line)
+    damage::lines(cluster, has_details).into_iter().try_for_each(output::line)
 }
 
 /// Returns the clauses that list the control plane's voters, and those of them that do not work.
@@ -325,18 +293,14 @@ fn last_comparison(cluster: &ClusterStatus) -> Option<String> {
     Some(format!("last comparison of all replicas: {when}"))
 }
 
-/// How the servers answer reads, which is nearly always the same way.
+/// Returns the line on how the servers answer reads, which is nearly always the same way.
 fn readers(cluster: &ClusterStatus) -> Option<String> {
+    let describe = |ReadersUsage { threads, io, .. }: ReadersUsage| {
+        format!("{threads} with {}", if io == ReaderIo::IoUring { "io_uring" } else { "epoll" })
+    };
     let mut ways = BTreeMap::<String, Vec<&str>>::new();
-    for server in &cluster.servers {
-        let Some(own) = &server.own else { continue };
-        let way = own.readers.map_or_else(
-            || "none".to_owned(),
-            |ReadersUsage { threads, io, .. }| {
-                format!("{threads} with {}", if io == ReaderIo::IoUring { "io_uring" } else { "epoll" })
-            },
-        );
-        ways.entry(way).or_default().push(&server.name);
+    for own in cluster.statuses() {
+        ways.entry(own.readers.map_or_else(|| "none".to_owned(), describe)).or_default().push(&own.name);
     }
     let told = |(way, names): (&String, &Vec<&str>)| format!("{way} ({})", names.join(" "));
     let ways = if ways.len() > 1 { ways.iter().map(told).collect::<Vec<_>>().join(", ") } else { ways.pop_first()?.0 };
@@ -346,7 +310,7 @@ fn readers(cluster: &ClusterStatus) -> Option<String> {
 /// The servers with what they say of themselves.
 pub(super) fn server_table(cluster: &ClusterStatus) -> comfy_table::Table {
     let mut header = vec!["server", "address", "pid", "state", "leads stars", "objects", "used", "capacity", "lease"];
-    let keep_journals = cluster.servers.iter().any(|server| journal(server).is_some());
+    let keep_journals = cluster.statuses().any(|own| own.journal.is_some());
     if keep_journals {
         let is_in_memory = cluster.statuses().any(ServerStatus::has_journal_in_memory);
         header.extend([if is_in_memory { "journal" } else { "on disk" }, "sync"]);
@@ -373,7 +337,8 @@ pub(super) fn server_table(cluster: &ClusterStatus) -> comfy_table::Table {
             of(|own| format!("{} ms", own.lease_ms)),
         ];
         if keep_journals {
-            let of = |show: fn(JournalUsage) -> String| journal(server).map_or_else(|| "-".to_owned(), show);
+            let of =
+                |show: fn(JournalUsage) -> String| own.and_then(|own| own.journal).map_or_else(|| "-".to_owned(), show);
             let size = of(|journal| output::bytes(journal.log_bytes + journal.snapshot_bytes + journal.value_bytes));
             row.push(if own.is_some_and(ServerStatus::has_journal_in_memory) { size + " in memory" } else { size });
             row.push(of(|journal| format!("{:.1} ms", journal.sync_us as f64 / 1e3)));
@@ -385,10 +350,6 @@ pub(super) fn server_table(cluster: &ClusterStatus) -> comfy_table::Table {
     table
 }
 
-fn journal(server: &ServerLine) -> Option<JournalUsage> {
-    server.own.as_ref()?.journal
-}
-
 /// A state in its colour, if a person sees it.
 pub(super) fn state(state: &str) -> String {
     output::cell(if state == UP { output::GOOD } else { output::BAD }, state)
@@ -398,15 +359,8 @@ fn star_table(cluster: &ClusterStatus) -> comfy_table::Table {
     let mut table = output::table(&["star", "epoch", "leader", "members", "joining", "leaving", "learners"], &[0, 1]);
     let names = |names: &[String]| if names.is_empty() { "-".to_owned() } else { names.join(" ") };
     for star in &cluster.stars {
-        table.add_row([
-            star.id.to_string(),
-            star.epoch.to_string(),
-            star.leader.clone().unwrap_or_else(|| "-".to_owned()),
-            names(&star.members),
-            names(&star.joining),
-            names(&star.leaving),
-            names(&star.learners),
-        ]);
+        let servers = [star.leader.as_slice(), &star.members, &star.joining, &star.leaving, &star.learners].map(names);
+        table.add_row([star.id.to_string(), star.epoch.to_string()].into_iter().chain(servers).collect::<Vec<_>>());
     }
     table
 }

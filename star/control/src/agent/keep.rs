@@ -213,7 +213,7 @@ mod tests {
         assert!(overdue(at(110), &state, &[]), "another epoch is no new beginning");
         assert!(!overdue(at(110), &state, &[(StarId(1), Epoch(5))]), "it has given way");
         assert!(!overdue(at(111), &state, &[]));
-        state.servers[1].set_demoted(true);
+        state.servers[1].demoted = true;
         assert!(!overdue(at(115), &state, &[(StarId(1), Epoch(5))]));
         assert!(overdue(at(116), &state, &[(StarId(1), Epoch(5))]), "it has given way, but cannot write that");
         state.stars[1].leaving.clear();

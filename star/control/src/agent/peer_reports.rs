@@ -217,7 +217,7 @@ mod tests {
                 let record = ServerRecord { name: name.into(), ..ServerRecord::default() };
                 state = registered(&state, &record, &BTreeSet::new()).0;
             }
-            state.servers[2].set_demoted(true);
+            state.servers[2].demoted = true;
             let reports = PeerReports { allows_demotion: Some(true), ..PeerReports::default() };
             let mut observer = Self { reports, state, now: Time::ZERO };
             observer.wait(5);
@@ -255,7 +255,7 @@ mod tests {
         assert_eq!(observer.wait(1), 1);
         observer.reports.slow.clear();
         assert_eq!(observer.wait(1), 1);
-        observer.state.servers[2].set_demoted(false);
+        observer.state.servers[2].demoted = false;
         assert_eq!(observer.wait(100), 0, "other reporters had a shorter backoff");
     }
 

@@ -128,7 +128,7 @@ impl Tending {
             (Some(since), Some(server)) => self.renewals.has_renewed_after(&server.name, *since + margin),
             _ => true,
         };
-        alive.iter().copied().filter(|id| self.reach.has_reported(*id) || has_outlived_link(id)).collect()
+        alive.iter().copied().filter(|id| self.reach.said().contains(id) || has_outlived_link(id)).collect()
     }
 
     /// Makes the next poll run the planner, because one of its inputs has changed.
@@ -157,7 +157,7 @@ impl Tending {
                 && self.copies.damaged_copies.is_empty()
                 && report.disk_trouble.is_none()
                 && report.offers.as_ref().is_none_or(Vec::is_empty)
-                && self.reach.is_calm()
+                && self.reach.said().is_empty()
         })
     }
 }

@@ -87,7 +87,7 @@ mod tests {
         assert_eq!([None, Some(1), Some(2), Some(3)].map(|replicas| minimum(&three, replicas, 0)), [2, 1, 1, 2]);
         assert_eq!([(None, 1), (None, 3), (Some(2), 3)].map(|(all, set)| minimum(&three, all, set)), [1, 3, 2]);
         let changes: [fn(&mut ServerRecord); 3] = [
-            ServerRecord::mark_as_witness,
+            |server| server.witness = true,
             |server| server.machine = "1".into(),
             |server| server.standing = Standing::Removed,
         ];
@@ -136,7 +136,7 @@ mod tests {
     #[test]
     fn a_demoted_server_is_readmitted_while_a_shard_lacks_copies() {
         let mut state = cluster(5, &[0, 1]);
-        state.servers[2].set_demoted(true);
+        state.servers[2].demoted = true;
         for reporter in [0, 3] {
             state.servers[reporter].report(Impairment::Peer(ServerId(2), Symptom::Slow));
         }

@@ -62,7 +62,7 @@ pub(crate) fn next_demotion(
             && (bug == Some(DemotionBug::MinimumIgnored) || is_dispensable(state, machine, replicas, alive));
         threads.iter().any(|thread| thread.is_demoted() != is_demoted).then(|| {
             let mut next = state.clone();
-            threads.iter().for_each(|thread| next.servers[usize::from(thread.id.0)].set_demoted(is_demoted));
+            threads.iter().for_each(|thread| next.servers[usize::from(thread.id.0)].demoted = is_demoted);
             next
         })
     })
@@ -182,7 +182,7 @@ mod tests {
     fn a_star_keeps_a_demoted_member_that_it_needs() {
         let mut cluster = Cluster::new(5, Some(3));
         cluster.report(&[3, 4], slow(0));
-        cluster.state.servers[0].set_demoted(true);
+        cluster.state.servers[0].demoted = true;
         cluster.alive.remove(&ServerId(1));
         assert_eq!(cluster.settle(), [0]);
         let view = &cluster.state.stars[0];

@@ -59,7 +59,7 @@ pub(crate) fn register_witness(before: &ClusterState, after: &mut ClusterState, 
     }
     let record = &mut after.servers[usize::from(id.0)];
     record.set_impairments([]);
-    record.mark_as_witness();
+    record.witness = true;
 }
 
 /// Returns the servers of `alive` that a plan counts, which are all but the witnesses.

@@ -69,7 +69,7 @@ fn the_voters_grow_to_three_and_five() {
 #[test]
 fn a_witness_votes_but_is_not_the_only_voter() {
     let mut facts = cluster("xxx", 1);
-    records(&mut facts)[0].mark_as_witness();
+    records(&mut facts)[0].witness = true;
     assert_eq!(settle(&mut facts), [0, 1, 2]);
     records(&mut facts)[2].standing = Standing::Draining;
     assert_eq!(settle(&mut facts), [1]);

@@ -107,7 +107,7 @@ mod tests {
             let server = &mut state.servers[reporter];
             server.set_impairments([Impairment::Peer(ServerId(1), Symptom::Slow)]);
         }
-        state.servers[3].set_demoted(true);
+        state.servers[3].demoted = true;
         assert_eq!(Vec::from_iter(reported_machines(&state)), ["a", "b"]);
     }
 

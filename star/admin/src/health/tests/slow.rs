@@ -32,7 +32,7 @@ impl Case {
 }
 
 fn c_demoted(symptom: Symptom) -> Case {
-    without_c().report("a b", "c", symptom).state(|state| state.servers[2].set_demoted(true))
+    without_c().report("a b", "c", symptom).state(|state| state.servers[2].demoted = true)
 }
 
 #[test]

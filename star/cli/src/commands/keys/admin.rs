@@ -57,7 +57,6 @@ impl<'a> Admin<'a> {
     pub(super) async fn servers(&self) -> Vec<ServerLine> {
         let mut cluster = status::gather_with(&self.known, STATUS_WITHIN, &self.config.admin_credentials()).await;
         cluster.take_out_strangers();
-        cluster.sort_by_name();
         cluster.servers
     }
 

@@ -4,24 +4,19 @@ use serde_json::json;
 use star_core::security::{DenyRule, Keyring};
 
 use super::{admin::Admin, report};
-use crate::{
-    error::CliError,
-    output,
-    status::security::{AnonymousClients, anonymous_clients},
-};
+use crate::{error::CliError, output, status::security::anonymous_clients};
 
 pub(super) async fn run(admin: &Admin<'_>, is_forced: bool) -> Result<(), CliError> {
     if admin.read().await?.1.is_required != Some(true) {
         let servers = admin.check_servers(|_| None).await?;
-        let AnonymousClients { connected, recent, .. } = anonymous_clients(&servers);
-        if let Some(connected) = connected {
+        if let Some(connected) = anonymous_clients(&servers, true) {
             if !is_forced {
                 let hint = "nothing was changed. Give them keys with `star keys add`, or cut them off with --force";
                 return Err(CliError::new(format!("clients without a key are connected from {connected}")).hint(hint));
             }
             output::note(format!("cutting off the clients from {connected}"));
         }
-        if let Some(recent) = recent {
+        if let Some(recent) = anonymous_clients(&servers, false) {
             output::note(format!(
                 "warning: in the last ten minutes, clients without a key connected from {recent}. They will be refused"
             ));

@@ -213,7 +213,7 @@ fn leaders_stay_while_a_server_joins() {
 fn a_demoted_leader_is_replaced_before_it_can_leave() {
     let mut site = Site::new(3, 1, 1, Some(2));
     site.state.stars[0] = view_of("0* 1");
-    site.state.servers[0].set_demoted(true);
+    site.state.servers[0].demoted = true;
     let view = &plan(&site.state, &site.config, &site.alive).expect("a plan").stars[0];
     assert!(view.serves(ServerId(0)) && view.leader == ServerId(1), "{view:?}");
 }

@@ -28,7 +28,7 @@ fn ordinary(view: &str) -> ClusterState {
 
 fn site(view: &str) -> ClusterState {
     let mut state = ordinary(view);
-    state.servers[2].mark_as_witness();
+    state.servers[2].witness = true;
     state
 }
 
