@@ -187,7 +187,7 @@ fn other_servers_are_let_in_where_clients_have_taken_all_places() {
     ask(&mut late, 1, 1);
     let refusal = answer(&mut late).unwrap();
     assert!(is_refused(&refusal) && format!("{:?}", refusal.body).contains("[limits] connections_max"));
-    assert!(answer(&mut late).is_none(), "a client too many");
+    assert!(answer(&mut late).is_none(), "an idle client too many stays");
     // More visitors than there are slots for servers. Each gets its status, and none stays.
     let mut status = Vec::new();
     frame::encode(FrameKind::Request, 1, &Request::from(RequestBody::Status), &[], &mut status);
@@ -210,6 +210,33 @@ fn other_servers_are_let_in_where_clients_have_taken_all_places() {
     }
     ask(&mut clients[0], 1, 1);
     assert!(answer(&mut clients[0]).is_some());
+}
+
+#[test]
+fn a_client_too_many_has_each_request_refused_until_a_slot_is_free() {
+    let server = Running::start(Limits { connections_max: 1, ..Limits::default() });
+    let mut first = server.connect();
+    ask(&mut first, 1, 1);
+    assert!(!is_refused(&answer(&mut first).unwrap()));
+    let mut late = server.connect();
+    // For longer than an idle visitor may stay.
+    for _ in 0..30 {
+        ask(&mut late, 1, 3);
+        for _ in 0..3 {
+            assert!(is_refused(&answer(&mut late).expect("a refusal, and no close")));
+        }
+        pause(Duration::from_millis(200));
+    }
+    drop(first);
+    let is_served = (0..100).any(|_| {
+        pause(Duration::from_millis(100));
+        ask(&mut late, 1, 1);
+        !is_refused(&answer(&mut late).unwrap())
+    });
+    assert!(is_served, "the free slot stays unused");
+    let mut next = server.connect();
+    ask(&mut next, 1, 1);
+    assert!(is_refused(&answer(&mut next).unwrap()), "the limit does not hold");
 }
 
 #[test]

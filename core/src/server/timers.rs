@@ -122,7 +122,7 @@ fn expire_connections<P: Protocol>(shared: &Shared<P>) {
         io.sample_metrics();
         io.look_after_unread();
         io.close_unauthenticated();
-        io.close_old_visitors();
+        io.review_visitors();
         for id in io.ids() {
             let Some(connection) = io.get(id).filter(|connection| connection.partial_bytes > 0) else { continue };
             connection.partial_age_s += 1;
