@@ -66,9 +66,9 @@ test-dist: ## Install and run the packages in DIST_DIR=dist, as root; DIST_TESTS
 
 run: ## Run a demo: store the files of DIR=. in five servers, kill and restart them, verify every object, and exit
 	scripts/need.sh cc
-	$(CARGO) build --profile demo --package star-cli
+	$(CARGO) build --profile demo --package star-cli --package star-demo
 	@echo "note: this build is only partly optimized, so that it compiles sooner; 'make bench' measures Star's speed" >&2
-	$(BUILD)/demo/star demo $(DIR)
+	$(BUILD)/demo/star-demo $(DIR)
 
 quick: ## Run the Rust tests that take little time
 	scripts/need.sh cc

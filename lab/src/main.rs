@@ -2,9 +2,11 @@
 
 mod bench;
 mod chaos;
+mod check;
 mod compare;
 mod cores;
 mod daemon;
+mod fault;
 mod keys;
 mod network;
 mod peers;
@@ -40,6 +42,12 @@ enum Command {
     Compare(compare::CompareArgs),
     /// Inject random faults under load, and check that no write is lost and no read is stale
     Chaos(chaos::ChaosArgs),
+    /// Store a directory tree in a temporary cluster, and verify every object on every server
+    Demo(star_demo::DemoArgs),
+    /// Check whether a recorded history is linearizable
+    Check(check::CheckArgs),
+    /// Inject a fault: cut a server's links, or crash it
+    Fault(fault::FaultArgs),
     /// Print a shell completion script for `star`
     #[command(hide = true)]
     Completions(CompletionsArgs),
@@ -68,14 +76,18 @@ fn run(global: &GlobalArgs, command: Command) -> CliResult {
     match &command {
         Command::Compare(_) => global.refuse_connect("compare", "starts its own clusters")?,
         Command::Chaos(_) => global.refuse_connect("chaos", "starts its own cluster")?,
+        Command::Check(_) => global.refuse_connect("check", "reads only local files")?,
         Command::Craq(_) => global.refuse_connect("craq", "uses no Star cluster")?,
         Command::Raft(_) => global.refuse_connect("raft", "uses no Star cluster")?,
-        Command::Bench(_) | Command::Completions(_) | Command::Man(_) => {}
+        Command::Bench(_) | Command::Demo(_) | Command::Fault(_) | Command::Completions(_) | Command::Man(_) => {}
     }
     match command {
         Command::Bench(args) => bench::run(global, &args),
         Command::Compare(args) => compare::run(global, &args),
         Command::Chaos(args) => chaos::run(global, &args),
+        Command::Demo(args) => star_demo::run(global, &args),
+        Command::Check(args) => check::run(global, &args),
+        Command::Fault(args) => fault::run(global, &args),
         Command::Completions(args) => args.print(complete),
         Command::Man(args) => args.write(complete),
         Command::Craq(process) => other(process.run()),

@@ -203,6 +203,8 @@ fn histories_that_are_not_linearizable_are_rejected() {
     }
     let broken = judge(&[write, "{\"client\":0}"]).expect(1);
     assert!(broken.stderr.contains("line 2"), "{broken:#?}");
+    let refused = place.run(&["--connect", place.addrs[0].as_str(), "check", "h.jsonl"]).expect(2);
+    assert!(refused.stderr.contains("does not take --connect, because"), "{refused:#?}");
     assert!(place.run(&["check", "nowhere.jsonl"]).expect(1).stderr.contains("nowhere.jsonl"));
 }
 

@@ -4,4 +4,6 @@ mod bench;
 mod chaos;
 mod chaos_status;
 mod compare;
+mod demo;
+mod fault;
 mod raft;

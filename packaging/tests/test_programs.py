@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import shlex
+import shutil
 import sys
 from pathlib import Path
 
@@ -39,6 +40,7 @@ def test_archive(tmp_path: Path) -> None:
 def test_wheel(tmp_path: Path) -> None:
     run(sys.executable, "-m", "venv", tmp_path)
     run(tmp_path / "bin/pip", "install", "--no-index", package("*.whl"))
+    shutil.copy(DIST / "star-lab", tmp_path / "bin")  # For the demo, which runs the wheel's servers.
     with user_of(tmp_path) as user:
         follow_the_readme(user, has_python=True)
         demo(user)
@@ -47,7 +49,7 @@ def test_wheel(tmp_path: Path) -> None:
 def test_cargo_install(tmp_path: Path) -> None:
     """Compiles the last commit, not the working tree."""
     flags = ["--locked", "--root", tmp_path, *shlex.split(os.environ.get("CARGO_INSTALL_FLAGS", ""))]
-    run("cargo", "install", *flags, "--git", CHECKOUT.as_uri(), "star-cli", cwd=tmp_path, timeout=None)
+    run("cargo", "install", *flags, "--git", CHECKOUT.as_uri(), "star-cli", "star-lab", cwd=tmp_path, timeout=None)
     with user_of(tmp_path) as user:
         follow_the_readme(user)
         demo(user)

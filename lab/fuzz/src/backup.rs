@@ -1,7 +1,12 @@
 //! Backup files.
 
-use star_backup::file::{Item, Reader, Writer};
-use star_cli::decoders::{read_backup, write_backup};
+use std::io;
+
+use bytes::Bytes;
+use star_backup::{
+    file::{Item, Reader, Writer},
+    restore::Value,
+};
 use star_core::{Version, object::ObjectInfo, store::Encoding};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
@@ -11,6 +16,9 @@ const VALUE_BYTES_MAX: u64 = 1 << 10;
 /// The file id of format 3, which begins each frame.
 const FILE_ID: [u8; 8] = *b"file  id";
 const FRAME_HEADER_BYTES: usize = 29;
+
+/// An object's key, metadata and value.
+type Object = (String, ObjectInfo, Bytes);
 
 /// Reads a backup as it is, with the checksums of its frames corrected, and with the final checksum of formats 1 and 2 added.
 pub(crate) fn run(input: &[u8]) -> bool {
@@ -27,10 +35,36 @@ fn read(file: &[u8]) -> bool {
             record.value.read_at(0).expect("the reader has verified the value");
         }
     }
-    let Ok(objects) = read_backup(file, VALUE_BYTES_MAX) else { return false };
+    let Some(objects) = read_backup(file) else { return false };
     let again = write_backup(&objects).expect("the objects are valid");
-    assert_eq!(read_backup(&again, VALUE_BYTES_MAX).ok(), Some(objects));
+    assert_eq!(read_backup(&again), Some(objects));
     true
+}
+
+/// Returns the objects of a backup without flaws, except those larger than [`VALUE_BYTES_MAX`].
+fn read_backup(file: &[u8]) -> Option<Vec<Object>> {
+    let mut reader = Reader::new(&file, "the backup").ok()?;
+    let mut objects = Vec::new();
+    while let Some(item) = reader.next_item().ok()? {
+        match item {
+            Item::Object(record) if record.header.info.size <= VALUE_BYTES_MAX => {
+                let value = record.value.read_all(record.header.info.size).ok()?;
+                objects.push((record.header.key, record.header.info, value));
+            }
+            Item::Flaw(_) => return None,
+            Item::Object(_) => {}
+        }
+    }
+    Some(objects)
+}
+
+fn write_backup(objects: &[Object]) -> io::Result<Vec<u8>> {
+    let mut writer = Writer::new(Vec::new())?;
+    for (key, info, value) in objects {
+        writer.begin(key, info)?;
+        writer.append(value)?;
+    }
+    writer.finish()
 }
 
 fn with_frame_checksums(input: &[u8]) -> Vec<u8> {

@@ -3,8 +3,9 @@
 use std::{rc::Rc, time::Duration};
 
 use bytes::{BufMut, Bytes, BytesMut};
-use star_cli::{change::Change, error::CliError};
+use star_cli::error::CliError;
 use star_core::{Key, Time};
+use star_history::Change;
 use tokio::task::{JoinHandle, JoinSet, spawn_local};
 
 use super::shared::Shared;

@@ -120,7 +120,7 @@ impl ChaosReport {
                 .collect(),
             phases: measured.iter().map(|(kind, one)| (name(kind), phase(one))).collect(),
             busy: record.busy,
-            history: verdict.judgement.as_ref().map_or(Value::Null, star_cli::Judgement::json),
+            history: verdict.judgement.as_ref().map_or(Value::Null, star_history::Judgement::json),
             s3: None,
             surprises: record.surprises.clone(),
             history_file,
@@ -198,7 +198,7 @@ impl Report for ChaosReport {
             }
             must_be_none("stale reads", stale_reads)?;
             must_be_none("writes applied more than once", duplicated_effects)?;
-            judgement.print()?;
+            crate::check::print(judgement)?;
         } else {
             must_be_none(
                 "writes missing that were acknowledged more than 0.1 s and one sync before a failure",

@@ -6,9 +6,9 @@ use std::{
 };
 
 use star::{Options, StarClient, Transport};
-use star_cli::{change::Change, connection, error::CliError, status::ClusterStatus};
+use star_cli::{connection, error::CliError, status::ClusterStatus};
 use star_core::{Clock, Key, Time, Version, config::Config, message::ResponseBody, network::ClientOptions};
-use star_history::{Done, Op, random::Random};
+use star_history::{Change, Done, Op, random::Random};
 use star_objstore::Answer;
 
 use super::{process_reader::ProcessReader, record::Record};

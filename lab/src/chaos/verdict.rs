@@ -3,9 +3,8 @@
 use std::collections::BTreeMap;
 
 use serde::Serialize;
-use star_cli::Judgement;
 use star_core::{Time, Version};
-use star_history::{History, Name, Op, Operation, Outcome, linearizable::wgl};
+use star_history::{History, Judgement, Name, Op, Operation, Outcome, linearizable::wgl};
 
 /// Clients from this number on read after everything was healed.
 pub(super) const FIRST_LAST_READER: u32 = 900;

@@ -10,14 +10,11 @@ use crate::{
         apply::ApplyArgs,
         backup::BackupArgs,
         cache::CacheArgs,
-        check::CheckArgs,
         completions::CompletionsArgs,
         config::ConfigArgs,
         copy::{CpArgs, SyncArgs},
         del::DelArgs,
-        demo::DemoArgs,
         disk::DiskArgs,
-        fault::FaultArgs,
         get::GetArgs,
         index::IndexArgs,
         keys::KeysArgs,
@@ -147,11 +144,11 @@ pub(crate) enum Command {
     /// Run the same benchmarks on Star and on other systems
     Compare(LabArgs),
     /// Check whether a recorded history is linearizable
-    Check(CheckArgs),
+    Check(LabArgs),
     /// Store a directory tree in a temporary cluster, and verify every object on every server
-    Demo(DemoArgs),
+    Demo(LabArgs),
     /// Inject a fault: cut a server's links, or crash it
-    Fault(FaultArgs),
+    Fault(LabArgs),
     /// Inject random faults under load, and check that no write is lost and no read is stale
     Chaos(LabArgs),
     /// Print a shell completion script

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use serde::Deserialize;
+use serde_json::json;
 use star::ClientError;
 use star_core::{
     message::{Fault, Response, ResponseBody, Wire, frame::FrameKind},
@@ -11,7 +12,11 @@ use star_core::{
     security::Credentials,
 };
 
-use crate::error::CliError;
+use crate::{
+    args::GlobalArgs,
+    error::{CliError, CliResult},
+    output, status,
+};
 
 /// What a server says of its links.
 #[derive(Debug, Default, Deserialize)]
@@ -27,7 +32,7 @@ pub async fn ask(
     timeout: Duration,
     credentials: &Credentials,
 ) -> Result<Vec<String>, CliError> {
-    let client = crate::status::single_client(addr, timeout, credentials);
+    let client = status::single_client(addr, timeout, credentials);
     let mut header = Vec::new();
     fault.encode_header(&mut header);
     let (kind, header, tail) = match client.exchange(FrameKind::Fault, &header, Bytes::new()).await {
@@ -47,4 +52,40 @@ pub async fn ask(
         ResponseBody::Error(failure) => Err(ClientError::Refused(failure).into()),
         other => Err(unexpected(format!("{other:?}")).into()),
     }
+}
+
+/// Where the server of this name listens, by what is known, or by what the others say.
+pub async fn addr_of(
+    known: &[(String, String)],
+    name: &str,
+    timeout: Duration,
+    credentials: &Credentials,
+) -> Result<String, CliError> {
+    if let Some((_, addr)) = known.iter().find(|(known, _)| known == name) {
+        return Ok(addr.clone());
+    }
+    let cluster = status::gather_with(known, timeout, credentials).await;
+    let names: Vec<&str> = cluster.servers.iter().map(|server| server.name.as_str()).collect();
+    let unknown = || CliError::unknown_server(name, &names.join(", "));
+    cluster.servers.iter().find(|server| server.name == name).map(|server| server.addr.clone()).ok_or_else(unknown)
+}
+
+/// Has the fault, and says what came of it.
+pub async fn have(
+    global: &GlobalArgs,
+    name: &str,
+    addr: &str,
+    fault: &Fault,
+    timeout: Duration,
+    credentials: &Credentials,
+) -> CliResult {
+    let failed_links = ask(addr, fault, timeout, credentials).await?;
+    let has_ended = *fault == Fault::FailProcess;
+    let state = if has_ended { json!({"ended": true}) } else { json!({"failed_links": failed_links}) };
+    let what = match &failed_links[..] {
+        _ if has_ended => "has exited".to_owned(),
+        [] => "has no cut links".to_owned(),
+        links => format!("has cut its links to {}", links.join(", ")),
+    };
+    output::result(global, &json!({"status": "OK", "at": name, "server": state}), format!("server {name} {what}"))
 }

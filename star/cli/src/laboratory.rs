@@ -1,19 +1,16 @@
 //! Commands that measure and break clusters. The program `star-lab` does them, so that a server's program has no code of
 //! theirs; `star bench` is `star-lab bench`.
 
-use std::{
-    env, io,
-    os::unix::process::CommandExt,
-    path::{Path, PathBuf},
-    process::Command,
-};
+use std::{env, io, os::unix::process::CommandExt, path::PathBuf, process::Command};
 
 use crate::error::{CliError, CliResult};
 
 /// The name of the program.
 const PROGRAM: &str = "star-lab";
 /// Its commands that people see.
-const COMMANDS: [&str; 3] = ["bench", "compare", "chaos"];
+const COMMANDS: [&str; 6] = ["bench", "compare", "chaos", "demo", "check", "fault"];
+/// The program of `make run`, which does only `star demo`.
+const DEMO_PROGRAM: &str = "star-demo";
 
 /// Whether the command line is `star help bench` or its like: only that program knows what its commands take.
 pub(crate) fn is_asked_for_help() -> bool {
@@ -39,8 +36,8 @@ pub(crate) fn run() -> CliResult {
     })
 }
 
-/// The program `star` beside this one, which may be `star-lab`.
+/// The program `star` beside this one, which may be `star-lab` or `star-demo`.
 pub(crate) fn star() -> io::Result<PathBuf> {
     let own = env::current_exe()?;
-    Ok(if own.file_name() == Some(Path::new(PROGRAM).as_os_str()) { own.with_file_name("star") } else { own })
+    Ok(if own.ends_with(PROGRAM) || own.ends_with(DEMO_PROGRAM) { own.with_file_name("star") } else { own })
 }

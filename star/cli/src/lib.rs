@@ -1,4 +1,4 @@
-//! The program `star`: starts servers, uses them, and proves that what they do is linearizable.
+//! The program `star`: starts servers, uses them, and administers them.
 //!
 //! `command_line` says what the command line looks like, `commands/` has a module for each command. What they share stands beside
 //! them, and the laboratory (`star-lab`) uses it too: [`processes`] (servers as processes of their own), [`connection`]
@@ -8,17 +8,14 @@ mod admin;
 pub mod args;
 mod atomic_file;
 mod backup_report;
-pub mod change;
 mod command_line;
 mod commands;
 pub mod connection;
-pub mod decoders;
 pub mod error;
 pub mod faults;
 mod file_access;
 mod help;
 mod interrupt;
-mod judgement;
 mod laboratory;
 mod memory;
 pub mod names;
@@ -35,8 +32,8 @@ mod value;
 use std::process::ExitCode;
 
 pub use commands::{completions::CompletionsArgs, man::ManArgs};
-pub use judgement::Judgement;
 pub use memory::Allocator;
+pub use private_files::PrivateEntries;
 pub use star_core::signals;
 
 /// Does what the command line says, and prints what was wrong.

@@ -1,4 +1,4 @@
-//! `star`: one program to start servers, to use them, and to prove that what they do is linearizable.
+//! `star`: one program to start servers, to use them, and to administer them.
 
 use std::process::ExitCode;
 

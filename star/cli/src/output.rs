@@ -9,8 +9,8 @@ use std::{
 use clap::builder::styling::{AnsiColor, Style};
 use comfy_table::{CellAlignment, LineStyle, Table, presets};
 use serde::Serialize;
-pub use star_admin::format::{bytes, count, uptime};
-pub(crate) use star_admin::format::{objects, printable, time};
+pub use star_admin::format::{bytes, count, objects, uptime};
+pub(crate) use star_admin::format::{printable, time};
 use star_core::terminal;
 
 use crate::{
@@ -143,7 +143,7 @@ pub fn table(header: &[&str], numbers: &[usize]) -> Table {
 }
 
 /// Returns the text of a table's cell, in its style if a person sees it.
-pub(crate) fn cell(style: Style, text: &str) -> String {
+pub fn cell(style: Style, text: &str) -> String {
     if stdout_is_terminal() { format!("{style}{text}{style:#}") } else { text.to_owned() }
 }
 

@@ -30,11 +30,11 @@ const KEY_FILE_BYTES_MAX: u64 = 64 << 10;
 
 /// The entries of one directory that are Star's.
 #[derive(Debug, Default)]
-pub(crate) struct PrivateEntries(Vec<glob::Pattern>);
+pub struct PrivateEntries(Vec<glob::Pattern>);
 
 impl PrivateEntries {
     /// Examines a directory. A missing one has no such entries.
-    pub(crate) fn of(directory: &Path) -> Self {
+    pub fn of(directory: &Path) -> Self {
         let ignored = ignore_file(directory);
         let mut names = Vec::new();
         if ignored.starts_with(HEADER) {
@@ -57,7 +57,7 @@ impl PrivateEntries {
     }
 
     /// Returns whether an entry of the directory is Star's.
-    pub(crate) fn contains(&self, path: &Path, found: &Metadata) -> bool {
+    pub fn contains(&self, path: &Path, found: &Metadata) -> bool {
         self.has_name(path)
             || if found.is_dir() { is_data_directory(path) } else { found.is_file() && is_private_file(path, found) }
     }

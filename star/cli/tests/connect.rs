@@ -15,8 +15,6 @@ fn connect_chooses_the_cluster_before_and_after_the_command() {
         elsewhere.run(&[command, &["--connect", &both]].concat()).expect(0);
     }
     assert_eq!(elsewhere.run(&["--connect", addr, "get", "k"]).expect(0).stdout, "v");
-    let fault = elsewhere.run(&["--connect", addr, "fault", "fail-process", "--at", "a"]).expect(1);
-    assert!(fault.stderr.contains("[faults]"), "the server itself refuses: {fault:#?}");
 }
 
 #[test]
@@ -24,10 +22,8 @@ fn commands_without_a_running_cluster_refuse_connect() {
     let place = Place::new(1);
     for command in [
         &["up"][..],
-        &["demo"],
         &["serve", "--name", "a"],
         &["store", "stat"],
-        &["check", "history.jsonl"],
         &["config"],
         &["cache"],
         &["completions", "bash"],

@@ -27,7 +27,6 @@ fn wrong_flags_are_usage_errors() {
         (&["get", "k", "--set", "nonsense"], "section.key=value"),
         (&["up", "--servers", "0"], "0"),
         (&["up", "--servers", "9", "--base-port", "65530"], "port"),
-        (&["demo", "--seconds", "-1"], "-1"),
     ] {
         let wrong = place.run(args).expect(2);
         assert!(wrong.stderr.contains(wanted), "{args:?} should mention {wanted}: {wrong:#?}");
@@ -40,7 +39,7 @@ fn a_wrong_configuration_names_the_line() {
     let directory = tempfile::tempdir().expect("a directory");
     let text = "[cluster]\nname = \"x\"\n\n[limits]\nkey_bytes_maxx = 7\n";
     std::fs::write(directory.path().join("config.toml"), text).expect("a file");
-    for args in [&["get", "k"][..], &["serve", "--name", "a"], &["up"], &["demo"]] {
+    for args in [&["get", "k"][..], &["serve", "--name", "a"], &["up"]] {
         let wrong = run(directory.path(), args).expect(2);
         assert!(wrong.stderr.starts_with("error: config.toml:5: limits.key_bytes_maxx"), "{args:?}: {wrong:#?}");
         assert!(wrong.stderr.contains("key_bytes_max`") && wrong.stderr.contains("hint:"), "{wrong:#?}");
@@ -115,7 +114,9 @@ fn without_the_laboratory_its_commands_say_what_is_missing() {
     let place = Place::new(1);
     let alone = place.path().join("star");
     std::fs::copy(env!("CARGO_BIN_EXE_star"), &alone).expect("a copy");
-    for args in [&["bench", "--seconds", "1"][..], &["help", "chaos"]] {
+    for args in
+        [&["bench", "--seconds", "1"][..], &["help", "chaos"], &["demo"], &["check", "h.jsonl"], &["help", "fault"]]
+    {
         let output = std::process::Command::new(&alone).args(args).env("PATH", "").output().expect("it runs");
         let run = Run::of(&output).expect(1);
         assert!(run.stderr.contains("needs the program star-lab") && run.stderr.contains("cargo install"), "{run:#?}");

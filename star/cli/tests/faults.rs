@@ -1,4 +1,4 @@
-//! Faults on demand: off unless the configuration allows them; over the command line, the shell, and as JSON.
+//! Faults on demand: off unless the configuration allows them; over the shell, and as JSON.
 
 use serde_json::{Value, json};
 use star_test_support::{Cluster, Place, Wire, run_with_input, wait_until};
@@ -20,7 +20,7 @@ fn faults_are_refused_unless_the_configuration_allows_them() {
         let answer = ask(&place.addrs[0], &message).expect("an answer");
         assert_eq!((&answer["code"], &answer["retry"]), (&"DISABLED".into(), &false.into()), "{answer}");
     }
-    let refused = place.run(&["fault", "fail-process", "--at", "a"]).expect(1);
+    let refused = run_with_input(place.path(), &["shell"], b"failProcess a\n").expect(1);
     assert!(refused.stderr.contains("DISABLED") && refused.stderr.contains("[faults] allow"), "{refused:#?}");
     assert_eq!(servers.process("a").try_wait().expect("a state"), None, "it runs");
 }
@@ -30,7 +30,7 @@ fn a_link_is_cut_and_mended() {
     let place = Place::new(2).with("[faults]\nallow = true");
     let _servers = Cluster::serve(&place);
     place.run(&["set", "k", "before"]).expect(0);
-    let cut = place.run(&["fault", "fail-link", "--at", "a", "b", "--json"]).expect(0).json();
+    let cut = ask(&place.addrs[0], &json!({"type": "FAIL_LINK", "server": "b"})).expect("an answer");
     assert_eq!(cut["server"]["failed_links"], json!(["b"]));
     // Two servers need each other for a write, and nobody takes one of them out for a link alone. It may still be done once
     // the link is mended, before or after what is asked then: so it has a key of its own.

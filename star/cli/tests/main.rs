@@ -12,7 +12,6 @@ mod connect;
 mod copy;
 mod damage_matrix;
 mod data_disks;
-mod demo;
 mod disks;
 mod documents;
 mod errors;

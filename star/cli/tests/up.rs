@@ -174,20 +174,3 @@ fn a_temporary_cluster_says_so() {
     assert_eq!(place.up_output().0["temporary"], true);
     assert!(place.run(&["status"]).expect(0).stdout.contains("This cluster is temporary"));
 }
-
-/// Containers have 64 MiB of shared memory unless they are told otherwise, and some have none.
-#[test]
-fn a_cluster_starts_with_shared_memory_read_only_or_on_a_small_disk() {
-    let directory = tempfile::tempdir().expect("a directory");
-    std::fs::write(directory.path().join("object"), "v").expect("a file");
-    for options in ["size=64m", "size=64m,ro"] {
-        let script = format!("mount -t tmpfs -o {options} none /dev/shm && exec \"$0\" demo --servers 3 .");
-        let output = std::process::Command::new("unshare")
-            .args(["--map-root-user", "--mount", "sh", "-c", &script, env!("CARGO_BIN_EXE_star")])
-            .current_dir(directory.path())
-            .output()
-            .expect("this test needs unshare");
-        let text = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.success() && text.contains("the stores are in"), "{options}: {output:?}");
-    }
-}

@@ -3,14 +3,11 @@
 pub(crate) mod apply;
 pub(crate) mod backup;
 pub(crate) mod cache;
-pub(crate) mod check;
 pub(crate) mod completions;
 pub(crate) mod config;
 pub(crate) mod copy;
 pub(crate) mod del;
-pub(crate) mod demo;
 pub(crate) mod disk;
-pub(crate) mod fault;
 pub(crate) mod get;
 pub(crate) mod index;
 pub(crate) mod keys;
@@ -70,10 +67,12 @@ pub(crate) fn run(cli: Cli) -> CliResult {
         Command::Restore(args) => restore::run(&global, &args),
         Command::Repo(args) => repo::run(&global, &args),
         Command::Shell(args) => shell::run(&global, &args),
-        Command::Check(args) => check::run(&global, &args),
-        Command::Demo(args) => demo::run(&global, &args),
-        Command::Fault(args) => fault::run(&global, &args),
-        Command::Bench(_) | Command::Compare(_) | Command::Chaos(_) => laboratory::run(),
+        Command::Bench(_)
+        | Command::Compare(_)
+        | Command::Chaos(_)
+        | Command::Check(_)
+        | Command::Demo(_)
+        | Command::Fault(_) => laboratory::run(),
         Command::Config(_) => config::run(&global),
         Command::Completions(args) => completions::run(&args),
         Command::Man(args) => man::run(&args),
@@ -89,13 +88,11 @@ fn only_prints(command: &Command) -> bool {
 fn without_cluster(command: &Command) -> Option<(&'static str, &'static str)> {
     match command {
         Command::Up(_) => Some(("up", "starts its own cluster")),
-        Command::Demo(_) => Some(("demo", "starts its own cluster")),
         Command::Serve(_) => Some(("serve", "finds its cluster through the configuration")),
         Command::Index(_) => Some(("index", "finds its cluster through the configuration")),
         Command::Store(_) => Some(("store", "reads only local files")),
         Command::Repo(_) => Some(("repo", "uses only the repository")),
         Command::Cache(_) => Some(("cache", "uses only local files")),
-        Command::Check(_) => Some(("check", "reads only local files")),
         Command::Config(_) => Some(("config", "reads only local files")),
         Command::Completions(_) => Some(("completions", "only prints a script")),
         Command::Man(_) => Some(("man", "only writes local files")),

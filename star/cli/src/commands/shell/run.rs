@@ -14,9 +14,10 @@ use star_core::{
 use super::words;
 use crate::{
     args::{ConnectArgs, GlobalArgs},
-    commands::{del, fault, get, ls, set, stat, status as status_command},
+    commands::{del, get, ls, set, stat, status as status_command},
     connection,
     error::{CliError, CliResult, Exit},
+    faults,
     interrupt::Interrupt,
     output, settings,
     status::{self, ClusterStatus},
@@ -221,8 +222,8 @@ impl Session {
             return Err(CliError::usage("no target server for the fault")
                 .hint("name it as the first argument, or run `use NAME`"));
         };
-        let addr = fault::addr_of(&self.servers, name, STATUS_WITHIN, self.client().credentials()).await?;
-        fault::have(&self.global, name, &addr, &fault, STATUS_WITHIN, self.client().credentials()).await
+        let addr = faults::addr_of(&self.servers, name, STATUS_WITHIN, self.client().credentials()).await?;
+        faults::have(&self.global, name, &addr, &fault, STATUS_WITHIN, self.client().credentials()).await
     }
 
     async fn use_server(&mut self, name: &str) -> CliResult {

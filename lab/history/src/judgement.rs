@@ -4,12 +4,11 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use star_core::Clock;
-use star_history::{
+
+use crate::{
     History,
     linearizable::{Verdict, versions, wgl},
 };
-
-use crate::output::{self, BAD, GOOD, STRONG};
 
 /// What both checkers say.
 #[derive(Debug)]
@@ -18,8 +17,8 @@ pub struct Judgement {
     pub operations: usize,
     /// Keys that they are on.
     pub keys: usize,
-    /// By the versions, and by search.
-    verdicts: [(&'static str, Verdict, Duration); 2],
+    /// The name, the verdict and the running time of each checker.
+    pub verdicts: [(&'static str, Verdict, Duration); 2],
 }
 
 impl Judgement {
@@ -50,7 +49,7 @@ impl Judgement {
     }
 
     /// Whether one checker says yes and the other no: then one of them is wrong.
-    fn is_contradiction(&self) -> bool {
+    pub fn is_contradiction(&self) -> bool {
         self.is_violated() && self.yes() > 0
     }
 
@@ -94,33 +93,5 @@ impl Judgement {
             "keys": self.keys,
             "checkers": checkers,
         })
-    }
-
-    /// Prints it for people.
-    pub fn print(&self) -> std::io::Result<()> {
-        for (name, verdict, took) in &self.verdicts {
-            let took = output::seconds(*took);
-            match verdict {
-                Verdict::Linearizable => output::line(format!("by {name}: linearizable ({took})"))?,
-                Verdict::Violation(violation) => {
-                    output::line(format!(
-                        "by {name}: NOT linearizable ({took})\n{}",
-                        violation.to_string().trim_end()
-                    ))?;
-                }
-                Verdict::Undecided { key, why } => {
-                    output::line(format!("by {name}: undecided for key {key:?}: {why} ({took})"))?;
-                }
-            }
-        }
-        if self.is_contradiction() {
-            let text = "the checkers contradict each other: please report this bug, and attach the history";
-            output::line(format!("{BAD}{text}{BAD:#}"))?;
-        }
-        match self.word() {
-            "linearizable" => output::line(format!("{GOOD}linearizable{GOOD:#}")),
-            "undecided" => output::line(format!("{STRONG}undecided{STRONG:#}: allow more states with --states")),
-            _ => output::line(format!("{BAD}NOT linearizable{BAD:#}")),
-        }
     }
 }

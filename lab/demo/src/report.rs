@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 
 use hdrhistogram::Histogram;
 use serde::Serialize;
-
-use super::{proof::Check, shared::Shared, tree::Tree};
-use crate::{
+use star_cli::{
     output::{self, BAD, GOOD, STRONG},
     status::ClusterStatus,
 };
+
+use super::{proof::Check, shared::Shared, tree::Tree};
 
 /// Files that are named if they were not stored; the others are counted.
 const SKIPPED_NAMED: usize = 5;

@@ -3,14 +3,15 @@
 use std::{fs::File, io::BufReader, path::PathBuf};
 
 use clap::Args;
-use star_core::Clock;
-use star_history::{History, linearizable::wgl};
-
-use crate::{
-    Judgement,
+use star_cli::{
     args::GlobalArgs,
     error::{CliError, CliResult, Exit},
-    output,
+    output::{self, BAD, GOOD, STRONG},
+};
+use star_core::Clock;
+use star_history::{
+    History, Judgement,
+    linearizable::{Verdict, wgl},
 };
 
 const EXAMPLES: &str = "\
@@ -53,7 +54,32 @@ pub(crate) fn run(global: &GlobalArgs, args: &CheckArgs) -> CliResult {
             output::count(judgement.keys as u64),
             output::seconds(read)
         ))?;
-        judgement.print()?;
+        print(&judgement)?;
     }
     Ok(if judgement.is_linearizable() { Exit::Done } else { Exit::Error })
+}
+
+/// Prints a judgement for people.
+pub(crate) fn print(judgement: &Judgement) -> std::io::Result<()> {
+    for (name, verdict, took) in &judgement.verdicts {
+        let took = output::seconds(*took);
+        match verdict {
+            Verdict::Linearizable => output::line(format!("by {name}: linearizable ({took})"))?,
+            Verdict::Violation(violation) => {
+                output::line(format!("by {name}: NOT linearizable ({took})\n{}", violation.to_string().trim_end()))?;
+            }
+            Verdict::Undecided { key, why } => {
+                output::line(format!("by {name}: undecided for key {key:?}: {why} ({took})"))?;
+            }
+        }
+    }
+    if judgement.is_contradiction() {
+        let text = "the checkers contradict each other: please report this bug, and attach the history";
+        output::line(format!("{BAD}{text}{BAD:#}"))?;
+    }
+    match judgement.word() {
+        "linearizable" => output::line(format!("{GOOD}linearizable{GOOD:#}")),
+        "undecided" => output::line(format!("{STRONG}undecided{STRONG:#}: allow more states with --states")),
+        _ => output::line(format!("{BAD}NOT linearizable{BAD:#}")),
+    }
 }

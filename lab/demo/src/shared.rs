@@ -4,17 +4,16 @@ use std::{cell::RefCell, time::Duration};
 
 use bytes::Bytes;
 use star::{ClientError, Options, StarClient, Transport};
-use star_core::{Clock, Key, Time, Version, config::Config, message::ResponseBody, status::ServerStatus};
-use star_history::{Done, Op, random::Random};
-use star_objstore::{Answer, Reader};
-
-use super::record::Record;
-use crate::{
-    change::Change,
+use star_cli::{
     connection,
     error::CliError,
     status::{ClusterStatus, ServerLine},
 };
+use star_core::{Clock, Key, Time, Version, config::Config, message::ResponseBody, status::ServerStatus};
+use star_history::{Change, Done, Op, random::Random};
+use star_objstore::{Answer, Reader};
+
+use super::record::Record;
 
 /// How long an operation may be tried. A healthy cluster on a loaded machine is far below.
 const GIVE_UP_AFTER: Duration = Duration::from_secs(20);

@@ -3,9 +3,8 @@
 use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressStyle};
+use star_cli::output::{self, GOOD};
 use star_core::{Clock, Time};
-
-use crate::output::{self, GOOD};
 
 /// A stage under way. Clones share its bar.
 #[derive(Clone, Debug)]

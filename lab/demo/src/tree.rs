@@ -6,9 +6,8 @@ use std::{
 };
 
 use bytes::Bytes;
+use star_cli::{PrivateEntries, error::CliError, output};
 use star_core::config::LimitsConfig;
-
-use crate::{error::CliError, output, private_files::PrivateEntries};
 
 /// Directories that are left out: histories and build products, which change while we look.
 const LEFT_OUT: [&str; 3] = [".git", "target", ".star"];

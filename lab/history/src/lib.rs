@@ -13,8 +13,10 @@
 //!
 //! An operation that was sent again with the same request id is one operation, from its first call to its last answer.
 
+mod change;
 mod done;
 mod interner;
+mod judgement;
 pub mod linearizable;
 pub mod random;
 mod record;
@@ -26,9 +28,11 @@ use std::{
     io::{self, BufRead, Write},
 };
 
+pub use change::Change;
 pub use done::Done;
 use interner::Interner;
 pub use interner::Name;
+pub use judgement::Judgement;
 pub use record::{Op, Record};
 use star_core::ids::Version;
 

@@ -2,7 +2,7 @@
 
 use std::{fs, path::PathBuf};
 
-use star_test_support::{Place, Process, Signal, star, wait_until};
+use star_test_support::{Place, Process, Signal, run, star, star_program, wait_until};
 
 fn fill(place: &Place) {
     fs::create_dir_all(place.path().join("tree/inner")).expect("a directory");
@@ -72,4 +72,40 @@ fn ctrl_c_ends_it_and_leaves_nothing() {
     remove_tree(&place);
     assert_eq!(place.left_behind(), Vec::<PathBuf>::new());
     assert!(!std::env::temp_dir().join(format!("star-demo-{id}")).exists(), "the logs are gone");
+}
+
+/// Containers have 64 MiB of shared memory unless they are told otherwise, and some have none.
+#[test]
+fn a_cluster_starts_with_shared_memory_read_only_or_on_a_small_disk() {
+    let directory = tempfile::tempdir().expect("a directory");
+    fs::write(directory.path().join("object"), "v").expect("a file");
+    for options in ["size=64m", "size=64m,ro"] {
+        let script = format!("mount -t tmpfs -o {options} none /dev/shm && exec \"$0\" demo --servers 3 .");
+        let output = std::process::Command::new("unshare")
+            .args(["--map-root-user", "--mount", "sh", "-c", &script])
+            .arg(star_program())
+            .current_dir(directory.path())
+            .output()
+            .expect("this test needs unshare");
+        let text = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success() && text.contains("the stores are in"), "{options}: {output:?}");
+    }
+}
+
+#[test]
+fn wrong_arguments_and_a_wrong_configuration_are_named() {
+    let place = Place::new(1);
+    for (args, wanted) in [
+        (&["demo", "--seconds", "-1"][..], "-1"),
+        (&["--connect", place.addrs[0].as_str(), "demo"], "does not take --connect, because"),
+    ] {
+        let wrong = place.run(args).expect(2);
+        assert!(wrong.stderr.contains(wanted) && wrong.stdout.is_empty(), "{args:?}: {wrong:#?}");
+    }
+    let text = "[cluster]\nname = \"x\"\n\n[limits]\nkey_bytes_maxx = 7\n";
+    let directory = tempfile::tempdir().expect("a directory");
+    fs::write(directory.path().join("config.toml"), text).expect("a file");
+    let wrong = run(directory.path(), &["demo"]).expect(2);
+    assert!(wrong.stderr.starts_with("error: config.toml:5: limits.key_bytes_maxx"), "{wrong:#?}");
+    assert!(wrong.stderr.contains("key_bytes_max`") && wrong.stderr.contains("hint:"), "{wrong:#?}");
 }

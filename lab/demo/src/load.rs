@@ -7,7 +7,9 @@ use std::{
 };
 
 use bytes::{BufMut, Bytes, BytesMut};
+use star_cli::{error::CliError, output};
 use star_core::Version;
+use star_history::Change;
 use tokio::task::{JoinHandle, JoinSet, spawn_local};
 
 use super::{
@@ -15,7 +17,6 @@ use super::{
     shared::{Outcome, Shared},
     tree::Tree,
 };
-use crate::{change::Change, error::CliError, output};
 
 /// Writers; each has its own share of the objects, so that it knows what they must hold.
 const WRITERS: usize = 4;

@@ -3,6 +3,8 @@
 use std::rc::Rc;
 
 use bytes::Bytes;
+use star::StarClient;
+use star_cli::{error::CliError, output};
 use tokio::task::JoinSet;
 
 use super::{
@@ -10,12 +12,13 @@ use super::{
     progress::Stage,
     shared::Mapped,
 };
-use crate::{commands::ls, error::CliError, output};
 
 /// Requests under way at each server while it is asked.
 const AT_ONCE: usize = 4;
 /// The number of the first proving client in the history.
 const FIRST_PROVER: u32 = 300;
+/// Keys in one page of a listing.
+const PAGE_KEYS: u32 = 1000;
 /// Faults that are named; the others are counted.
 const FAULTS_NAMED: usize = 5;
 
@@ -125,7 +128,7 @@ impl Load {
         let mut expected: Vec<&str> = self.tree.files.iter().map(|file| file.key.as_str()).collect();
         expected.sort_unstable();
         for door in &self.shared.servers {
-            let (keys, _) = ls::keys(&door.client, "", usize::MAX).await?;
+            let keys = all_keys(&door.client).await?;
             check.compared += keys.len() as u64;
             if keys != expected {
                 let (keys, files) = (keys.len(), expected.len());
@@ -135,6 +138,19 @@ impl Load {
             }
         }
         Ok(check)
+    }
+}
+
+/// Lists every key, in order.
+async fn all_keys(client: &StarClient) -> Result<Vec<String>, CliError> {
+    let mut keys: Vec<String> = Vec::new();
+    loop {
+        let page = client.list("", keys.last().map(String::as_str), PAGE_KEYS).await?;
+        let is_last = !page.more || page.keys.is_empty();
+        keys.extend(page.keys);
+        if is_last {
+            return Ok(keys);
+        }
     }
 }
 

@@ -21,13 +21,7 @@ use progress::Stage;
 use proof::Check;
 use report::DemoReport;
 use shared::Shared;
-use star_core::config::{Config, SyncMode, units};
-use star_history::linearizable::wgl;
-use tokio::task::LocalSet;
-use tree::Tree;
-
-use crate::{
-    Judgement,
+use star_cli::{
     args::GlobalArgs,
     connection,
     error::{CliError, CliResult, Exit},
@@ -36,6 +30,10 @@ use crate::{
     settings,
     signals::Signals,
 };
+use star_core::config::{Config, SyncMode, units};
+use star_history::{Judgement, linearizable::wgl};
+use tokio::task::LocalSet;
+use tree::Tree;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -53,9 +51,10 @@ Exit code 1: a check failed.";
 /// Room in each store beside twice the tree's bytes: for versions under way and the store's own overhead.
 const STORE_EXTRA_BYTES: u64 = 64 << 20;
 
+/// The arguments of `star demo`.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
-pub(crate) struct DemoArgs {
+pub struct DemoArgs {
     /// Directory to store [default: the enclosing git checkout, otherwise the current directory]
     directory: Option<PathBuf>,
     /// Number of servers
@@ -72,7 +71,9 @@ pub(crate) struct DemoArgs {
     memory_only: bool,
 }
 
-pub(crate) fn run(global: &GlobalArgs, args: &DemoArgs) -> CliResult {
+/// Runs the demo, and prints its report.
+pub fn run(global: &GlobalArgs, args: &DemoArgs) -> CliResult {
+    global.refuse_connect("demo", "starts its own cluster")?;
     let config = settings::load(global)?;
     let root = args.directory.clone().map_or_else(checkout, Ok)?;
     let tree = Rc::new(Tree::read(&root, &config.limits, args.limit)?);

@@ -3,15 +3,13 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use serde_json::json;
-use star_core::{message::Fault, security::Credentials};
-
-use crate::{
+use star_cli::{
     args::GlobalArgs,
     connection,
     error::{CliError, CliResult},
-    faults, output, settings, status,
+    faults, settings,
 };
+use star_core::message::Fault;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -61,43 +59,7 @@ pub(crate) fn run(global: &GlobalArgs, args: &FaultArgs) -> CliResult {
     let config = settings::load(global)?;
     let (known, credentials) = (connection::servers(&global.connect, &config), config.client_credentials());
     connection::runtime()?.block_on(async {
-        let addr = addr_of(&known, at, args.timeout, &credentials).await?;
-        have(global, at, &addr, &fault, args.timeout, &credentials).await
+        let addr = faults::addr_of(&known, at, args.timeout, &credentials).await?;
+        faults::have(global, at, &addr, &fault, args.timeout, &credentials).await
     })
-}
-
-/// Where the server of this name listens, by what is known, or by what the others say.
-pub(super) async fn addr_of(
-    known: &[(String, String)],
-    name: &str,
-    timeout: Duration,
-    credentials: &Credentials,
-) -> Result<String, CliError> {
-    if let Some((_, addr)) = known.iter().find(|(known, _)| known == name) {
-        return Ok(addr.clone());
-    }
-    let cluster = status::gather_with(known, timeout, credentials).await;
-    let names: Vec<&str> = cluster.servers.iter().map(|server| server.name.as_str()).collect();
-    let unknown = || CliError::unknown_server(name, &names.join(", "));
-    cluster.servers.iter().find(|server| server.name == name).map(|server| server.addr.clone()).ok_or_else(unknown)
-}
-
-/// Has the fault, and says what came of it.
-pub(super) async fn have(
-    global: &GlobalArgs,
-    name: &str,
-    addr: &str,
-    fault: &Fault,
-    timeout: Duration,
-    credentials: &Credentials,
-) -> CliResult {
-    let failed_links = faults::ask(addr, fault, timeout, credentials).await?;
-    let has_ended = *fault == Fault::FailProcess;
-    let state = if has_ended { json!({"ended": true}) } else { json!({"failed_links": failed_links}) };
-    let what = match &failed_links[..] {
-        _ if has_ended => "has exited".to_owned(),
-        [] => "has no cut links".to_owned(),
-        links => format!("has cut its links to {}", links.join(", ")),
-    };
-    output::result(global, &json!({"status": "OK", "at": name, "server": state}), format!("server {name} {what}"))
 }

@@ -1,4 +1,4 @@
-//! Writes whose outcome is recorded: for the demonstration and for the laboratory.
+//! Writes whose outcome is recorded.
 
 use bytes::Bytes;
 use star_core::{
@@ -6,7 +6,8 @@ use star_core::{
     message::{Condition, Request, RequestBody},
     store::Encoding,
 };
-use star_history::Op;
+
+use crate::Op;
 
 /// A write.
 #[derive(Clone, Debug)]
