@@ -166,6 +166,7 @@ fn a_listen_address_is_a_host_with_or_without_a_port() {
 fn errors_say_which_line_which_key_and_what_is_allowed() {
     for (text, parts) in [
         ("[limits]\n\nkey_bytes = 3\n", &["FILE:3: limits.key_bytes: unknown field", "`key_bytes_max`"][..]),
+        ("[store]\nkeep = true\n", &["FILE:2: store.keep: unknown field `keep`"]),
         ("[limit]\nkey_bytes_max = 3\n", &["FILE:1: limit: unknown field `limit`", "`limits`"]),
         ("\n[limit]\n", &["FILE:2: limit: unknown field `limit`", "`limits`"]),
         ("key_bytes_max = 3\n", &["FILE:1: key_bytes_max: unknown field", "`limits`"]),

@@ -96,7 +96,6 @@ fn the_server_limit_decides_the_maximum_value_size() {
     let mut config = long_lease::config();
     config.cluster.servers = vec![ServerInfo::new("a", addr.clone())];
     config.store.directory = directory.path().join("store");
-    config.store.keep = false;
     config.store.capacity_bytes = 520 << 20;
     config.limits.value_bytes_max = 120 << 20;
     config.service.directory = directory.path().join("service");

@@ -48,7 +48,6 @@ impl TestServer {
         let mut config = long_lease::config();
         config.cluster.servers = vec![star_core::cluster::ServerInfo::new("a", addr)];
         config.store.directory = directory.path().join("store");
-        config.store.keep = false;
         config.store.capacity_bytes = 64 << 20;
         config.limits.value_bytes_max = 8 << 20;
         config.limits.partial_age_ms_max = partial_timeout.as_millis() as u64;

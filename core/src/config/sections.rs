@@ -210,12 +210,6 @@ impl Default for ServerConfig {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ReplicationConfig {
-    /// From this size on, each member passes a large value to the next.
-    #[serde(deserialize_with = "units::bytes")]
-    pub chain_from_bytes: u64,
-    /// Values longer than this travel in pieces of this size.
-    #[serde(deserialize_with = "units::bytes")]
-    pub piece_bytes: u64,
     /// Per star: results remembered of typed clients, and of requests with a text, so that a repeated request takes
     /// effect once; and changed keys.
     pub sessions_max: usize,
@@ -232,23 +226,17 @@ pub struct ReplicationConfig {
     pub min_copies: u16,
     /// Whether a server that persistently delays writes is removed from its stars until it has recovered.
     pub demote_slow_servers: bool,
-    /// How long nothing must have moved before a server says again what may have been lost, in milliseconds.
-    #[serde(deserialize_with = "units::milliseconds")]
-    pub repair_after_ms: u64,
 }
 
 impl Default for ReplicationConfig {
     fn default() -> Self {
         Self {
-            chain_from_bytes: 256 << 10,
-            piece_bytes: 256 << 10,
             sessions_max: 65_536,
             session_age_ms_max: 300_000,
             copy_bytes_per_second: 128 << 20,
             replace_after_ms: 600_000,
             min_copies: 0,
             demote_slow_servers: true,
-            repair_after_ms: 100,
         }
     }
 }
@@ -269,8 +257,6 @@ pub struct StoreConfig {
     pub group: GroupAccess,
     /// Whether to ask for pages of 2 MiB.
     pub huge_pages: bool,
-    /// Whether the file stays when its server ends and nobody takes over, so that a start goes on with it.
-    pub keep: bool,
     /// Whether keys and small values move to an index on disk when memory is short. It needs a journal.
     pub key_index: KeyIndexMode,
 }
@@ -283,7 +269,6 @@ impl Default for StoreConfig {
             entries_max: 0,
             group: GroupAccess::None,
             huge_pages: false,
-            keep: true,
             key_index: KeyIndexMode::default(),
         }
     }

@@ -134,9 +134,6 @@ impl Cluster {
             let quoted = serde_json::Value::from(disks.path().to_string_lossy()).to_string();
             own.push(("journal.directory".to_owned(), quoted));
         }
-        if faults.iter().any(|kind| kind.stops_all()) {
-            own.push(("store.keep".to_owned(), "true".to_owned()));
-        }
         let mut plan = match &sites {
             Some(sites) => {
                 own.extend_from_slice(&sites.settings);

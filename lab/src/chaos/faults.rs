@@ -72,11 +72,6 @@ impl Kind {
     pub(super) fn changes_members(self) -> bool {
         matches!(self, Self::Wipe | Self::Replace | Self::Resize)
     }
-
-    /// Whether all servers are away at once, so that their objects are in their stores alone.
-    pub(super) fn stops_all(self) -> bool {
-        matches!(self, Self::All | Self::Again | Self::Staggered | Self::Paused)
-    }
 }
 
 /// Has faults.

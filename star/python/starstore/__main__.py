@@ -117,7 +117,7 @@ class Supervisor:
         # A durable store has the layout of `star up --data`.
         paths = {"store.directory": temporary / "store", "service.directory": data or temporary}
         settings = settings | {key: json.dumps(str(path), ensure_ascii=False) for key, path in paths.items()}
-        settings |= {"journal.sync": "always" if data else "off", "store.keep": "false"}
+        settings["journal.sync"] = "always" if data else "off"
         settings["control.bootstrap_wait_ms"] = "0"
         command = [program, "serve", "--name", "a", "--until-stdin-closes", "--config", str(config)]
         command += [] if data else ["--temporary"]

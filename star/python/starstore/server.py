@@ -25,7 +25,6 @@ _FIXED_SETTINGS = (
     "cluster.servers",
     "cluster.listen",
     "store.directory",
-    "store.keep",
     "journal.sync",
     "journal.directory",
     "control.backend",

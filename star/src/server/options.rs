@@ -143,8 +143,6 @@ impl ServerOptions {
                 key_bytes_max: limits.key_bytes_max as usize,
                 value_bytes_max: limits.value_bytes_max as usize,
                 buffer_bytes_max: limits.buffer_bytes(),
-                chain_from_bytes: replication.chain_from_bytes as usize,
-                piece_bytes: replication.piece_bytes as usize,
                 sessions_max: replication.sessions_max,
                 recent_bytes_max: limits.budget().share(star_core::memory::Consumer::Keys) as usize
                     / usize::from(stars.max(1)),
@@ -152,7 +150,6 @@ impl ServerOptions {
                 copy_bytes_per_second: replication.copy_bytes_per_second,
                 catch_up_bytes_max: limits.budget().share(star_core::memory::Consumer::CatchUp),
                 assembly_bytes_max: limits.budget().assembly_bytes() as usize,
-                repair_after: Duration::from_millis(replication.repair_after_ms),
                 barrier_timeout: Duration::from_secs(4) + 2 * Duration::from_millis(config.control.lease_ttl_ms),
                 ..NodeConfig::new(ServerId::default(), name, Incarnation::default(), stars)
             },
@@ -179,7 +176,7 @@ impl ServerOptions {
             scrub_bytes_per_second: config.journal.scrub_bytes_per_second,
             scrub_period: Duration::from_millis(config.journal.scrub_period_ms),
             unused_journal: journal.filter(|_| config.journal.sync == SyncMode::Off),
-            keeps_store: config.store.keep,
+            keeps_store: true,
             lose_objects: false,
             control: match config.control.backend {
                 Backend::Embedded => {

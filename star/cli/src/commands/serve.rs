@@ -49,7 +49,7 @@ pub(crate) struct ServeArgs {
     /// Stop when stdin is closed: for parent processes that must not leave servers running
     #[arg(long, hide = true)]
     until_stdin_closes: bool,
-    /// Report in the status that the parent process deletes this server's data at exit
+    /// The parent process deletes this server's data at exit: keep no store file, and say so in the status
     #[arg(long, hide = true)]
     temporary: bool,
 }
@@ -86,6 +86,7 @@ pub(crate) fn run(global: &GlobalArgs, args: &ServeArgs) -> CliResult {
             notes.iter().for_each(|note| warn!("{note}"));
             let mut options = ServerOptions { lose_objects, ..ServerOptions::from_config(&config, &args.name)? };
             options.node.is_temporary = args.temporary;
+            options.keeps_store = !args.temporary;
             Ok(options)
         })
     };

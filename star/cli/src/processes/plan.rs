@@ -197,7 +197,6 @@ impl Plan {
         let has_store = |server: &ServerInfo| base.store.directory.join(&base.cluster.name).join(&server.name).exists();
         if *storage != Storage::Configured || !base.cluster.servers.iter().any(has_store) {
             overrides.push(set("store.directory", &stores.path().to_string_lossy()));
-            overrides.push(("store.keep".to_owned(), "false".to_owned()));
         }
         let mut config = settings::load_with(args, &overrides)?;
         if what == "up" && *storage != Storage::Configured && config.control.backend == Backend::Redis {

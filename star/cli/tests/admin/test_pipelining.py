@@ -122,14 +122,14 @@ def test_pipelined_requests_have_the_results_of_one_at_a_time(star: Deployment) 
 
 @pytest.mark.parametrize("is_at_leader", [True, False])
 def test_a_pipelined_pointer_is_not_visible_before_its_data(star: Deployment, is_at_leader: bool) -> None:
-    leader = start_three(star, "[faults]\nallow = true\n[replication]\nchain_from_bytes = 8192")
+    leader = start_three(star, "[faults]\nallow = true")
     first, second = sorted(set("abc") - {leader})
-    # A large value crosses this link, so it is late. A small one does not.
+    # A value of 256 KiB takes a chain and crosses this link, so it is late. A small one does not.
     star.run("fault", "fail-link", "--at", first, second)
     star.run("fault", "fail-link", "--at", second, first)
     requests: list[Message] = []
     for number in range(4):
-        requests.append({"type": "SET", "key": f"data/{number}", "value": "x" * 10_000})
+        requests.append({"type": "SET", "key": f"data/{number}", "value": "x" * (256 << 10)})
         requests.append({"type": "SET", "key": f"pointer/{number}", "value": number})
 
     def has(key: str) -> bool:

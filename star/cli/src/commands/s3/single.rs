@@ -97,6 +97,7 @@ fn serve(global: &GlobalArgs, args: &S3Args, earlier_failure: Option<&FailureFil
     let lose_objects = consent == Consent::LoseObjects;
     let mut options = ServerOptions { lose_objects, ..ServerOptions::from_config(&config, config::SERVER_NAME)? };
     options.node.is_temporary = is_temporary;
+    options.keeps_store = !is_temporary;
     options.set_stars(config::stars(&config));
     let server = StarServer::start_on(server_listener, options).map_err(|error| with_settings_hint(error.into()))?;
 

@@ -37,7 +37,6 @@ pub(super) fn load(global: &GlobalArgs, addr: &str, is_temporary: bool) -> Resul
         ("control.directory", ""),
         ("journal.directory", ""),
         ("service.directory", "."),
-        ("store.keep", "false"),
     ];
     if let Some((key, _)) = fixed.iter().find(|(key, _)| global.overrides.iter().any(|(given, _)| given == key)) {
         return Err(CliError::usage(format!("`star s3 --single` chooses {key} itself"))
