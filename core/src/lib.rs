@@ -52,6 +52,7 @@ pub mod status;
 pub mod storage;
 pub mod store;
 pub mod terminal;
+pub mod text;
 pub mod time;
 pub mod view;
 

@@ -6,6 +6,8 @@ use std::{
     path::Path,
 };
 
+use crate::text;
+
 /// The limit of a configuration, and of a file with keys, certificates, a password or a policy.
 pub const SMALL_FILE_BYTES_MAX: usize = 2 << 20;
 
@@ -41,12 +43,12 @@ pub fn read_file(path: &Path, bytes_max: usize) -> io::Result<Vec<u8>> {
     if file.metadata()?.len() > bytes_max as u64 { Err(too_large("it", bytes_max)) } else { read(file, bytes_max) }
 }
 
-/// Reads a file in UTF-8, or fails if it exceeds [`SMALL_FILE_BYTES_MAX`].
+/// Reads a file as [`text::decode`] does, or fails if it exceeds [`SMALL_FILE_BYTES_MAX`].
 pub fn read_text(path: &Path) -> io::Result<String> {
-    io::read_to_string(read_file(path, SMALL_FILE_BYTES_MAX)?.as_slice())
+    Ok(text::decode(&read_file(path, SMALL_FILE_BYTES_MAX)?)?)
 }
 
-/// Reads a line in UTF-8 without its line break, or fails if it exceeds 96 MiB. Returns `None` at the end.
+/// Reads a line in UTF-8 without a byte order mark and its line break, or fails if it exceeds 96 MiB. Returns `None` at the end.
 pub fn read_line(source: &mut impl BufRead) -> io::Result<Option<String>> {
     let mut line = Vec::new();
     let mut source = source.take(SMALL_FILE_BYTES_MAX as u64);
@@ -62,5 +64,8 @@ pub fn read_line(source: &mut impl BufRead) -> io::Result<Option<String>> {
         [.., b'\n'] => line.truncate(line.len() - 1),
         _ => {}
     }
-    String::from_utf8(line).map(Some).map_err(|_| io::Error::new(ErrorKind::InvalidData, NOT_UTF8))
+    let mut line = String::from_utf8(line).map_err(|_| io::Error::new(ErrorKind::InvalidData, NOT_UTF8))?;
+    let mark_bytes = line.len() - text::decode_exact(line.as_bytes())?.len();
+    line.replace_range(..mark_bytes, "");
+    Ok(Some(line))
 }

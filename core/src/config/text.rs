@@ -2,28 +2,14 @@
 
 use std::path::Path;
 
-use crate::bounded::{self, SMALL_FILE_BYTES_MAX};
+use crate::bounded;
 
 /// A file with all settings and their comments has less than a tenth as many.
 const TOKENS_MAX: usize = 50_000;
 
-/// Marks of the byte order, with which files in UTF-16 begin.
-const LITTLE: [u8; 2] = [0xff, 0xfe];
-const BIG: [u8; 2] = [0xfe, 0xff];
-
-/// Reads a file in UTF-8, or in UTF-16 with a mark of its byte order, as some editors call "Unicode". The error is for people.
+/// Reads a file whose TOML is within the limits. The error is for people.
 pub(super) fn read(path: &Path) -> Result<String, String> {
-    let bytes = bounded::read_file(path, SMALL_FILE_BYTES_MAX).map_err(|error| error.to_string())?;
-    let wide = |number: fn([u8; 2]) -> u16| {
-        let (pairs, _) = bytes[2..].as_chunks();
-        String::from_utf16(&pairs.iter().copied().map(number).collect::<Vec<_>>()).ok()
-    };
-    let text = match bytes.first_chunk() {
-        Some(&LITTLE) => wide(u16::from_le_bytes),
-        Some(&BIG) => wide(u16::from_be_bytes),
-        _ => String::from_utf8(bytes).ok(),
-    };
-    let text = text.ok_or("the file is not in UTF-8; save it as UTF-8")?;
+    let text = bounded::read_text(path).map_err(|error| error.to_string())?;
     bounded::toml::check(&text, TOKENS_MAX).map(|()| text)
 }
 

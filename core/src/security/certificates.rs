@@ -15,7 +15,6 @@ use super::{
     authority::Authority,
     credentials::TlsSetup,
     folder::{CA_CERTIFICATE, CA_KEY, FolderContents, OwnKey, SERVER_CERTIFICATE, SERVER_KEY},
-    key_file::without_bom,
     tls,
 };
 use crate::{hex::hex, time::Clock};
@@ -97,7 +96,7 @@ impl Certificates {
             OwnKey::Server { certificate, key } => {
                 let chain =
                     tls::parse_certificates(certificate.as_bytes()).map_err(|why| invalid(SERVER_CERTIFICATE, &why))?;
-                let key = PrivateKeyDer::from_pem_slice(without_bom(key.expose().as_bytes()));
+                let key = PrivateKeyDer::from_pem_slice(key.expose().as_bytes());
                 (
                     SERVER_CERTIFICATE,
                     (chain, key.map_err(|_| invalid(SERVER_KEY, &"it has no unencrypted private key in PEM"))?),

@@ -1,6 +1,7 @@
 //! The key folder: the files that make a machine a server or an administrator of a cluster.
 
 use std::{
+    fmt,
     fs::{self, DirBuilder, File, OpenOptions, Permissions},
     io,
     os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, fchown},
@@ -9,7 +10,7 @@ use std::{
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 
-use super::{ClusterSecret, KeyError, KeyFile, KeyRecord, Secret, authority::Authority, key_file::without_bom, tls};
+use super::{ClusterSecret, KeyError, KeyFile, KeyRecord, Secret, authority::Authority, tls};
 use crate::{
     durable_file::{self, sync_parent},
     git_ignore,
@@ -142,8 +143,9 @@ impl KeyFolder {
         tls::server_name(server_name)?;
         let mut files = vec![(SERVER_NAME, format!("{server_name}\n"))];
         if let Some(pem) = own_ca {
-            let authorities =
-                tls::parse_certificates(pem).map_err(|why| KeyError(format!("cannot use the CA's file: {why}")))?;
+            let unusable = |why: &dyn fmt::Display| KeyError(format!("cannot use the CA's file: {why}"));
+            let pem = crate::text::decode(pem).map_err(|why| unusable(&why))?;
+            let authorities = tls::parse_certificates(pem.as_bytes()).map_err(|why| unusable(&why))?;
             tls::roots(&authorities)?;
             files.push((CA_CERTIFICATE, authorities.iter().map(|der| to_pem(der)).collect()));
         } else {
@@ -273,9 +275,7 @@ impl KeyFolder {
 
     fn text(&self, name: &str) -> Result<String, KeyError> {
         let path = self.0.join(name);
-        let bytes = crate::bounded::read_file(&path, crate::bounded::SMALL_FILE_BYTES_MAX)
-            .map_err(|error| KeyError::io("read", &path, &error))?;
-        Ok(String::from_utf8_lossy(without_bom(&bytes)).into_owned())
+        crate::bounded::read_text(&path).map_err(|error| KeyError::io("read", &path, &error))
     }
 
     fn write(&self, name: &str, text: &str) -> Result<(), KeyError> {

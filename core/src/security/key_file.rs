@@ -6,7 +6,10 @@ use serde::{Deserialize, Serialize};
 use subtle::ConstantTimeEq;
 
 use super::KeyError;
-use crate::bounded::{self, SMALL_FILE_BYTES_MAX};
+use crate::{
+    bounded::{self, SMALL_FILE_BYTES_MAX},
+    text,
+};
 
 /// A text that is hidden in debug output, and compared in constant time.
 #[derive(Clone, Eq, Serialize, Deserialize)]
@@ -76,16 +79,12 @@ impl KeyFile {
 
     /// Parses the content of a key file.
     pub fn parse(bytes: &[u8]) -> Result<Self, KeyError> {
+        let json = text::decode(bytes).map_err(|error| KeyError(format!("not a key file: {error}")))?;
         // serde's own message may quote the secret.
-        serde_json::from_slice(without_bom(bytes)).map_err(|error| {
+        serde_json::from_str(&json).map_err(|error| {
             KeyError(format!("not a key file (line {}). `star keys add` and `star keys file` write one", error.line()))
         })
     }
-}
-
-/// Removes the byte order mark that some editors add.
-pub(super) fn without_bom(bytes: &[u8]) -> &[u8] {
-    bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(bytes)
 }
 
 #[cfg(test)]

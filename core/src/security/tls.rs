@@ -11,7 +11,7 @@ use rustls::{
     sign::{CertifiedKey, SingleCertAndKey},
 };
 
-use super::{KeyError, Refusal, key_file::without_bom};
+use super::{KeyError, Refusal};
 
 /// What a connection is for. ALPN announces it, so that a server can sort connections early. It grants nothing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -55,7 +55,7 @@ pub(super) fn provider() -> Arc<CryptoProvider> {
 
 /// Parses one or more certificates in PEM.
 pub(super) fn parse_certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, KeyError> {
-    let certificates = CertificateDer::pem_slice_iter(without_bom(pem)).collect::<Result<Vec<_>, _>>();
+    let certificates = CertificateDer::pem_slice_iter(pem).collect::<Result<Vec<_>, _>>();
     certificates.ok().filter(|all| !all.is_empty()).ok_or_else(|| KeyError("it has no valid certificate in PEM".into()))
 }
 

@@ -122,7 +122,7 @@ impl History {
         for line in 1.. {
             let text = star_core::bounded::read_line(&mut input);
             let Some(text) = text.map_err(|error| HistoryError::Read { line: line - 1, error })? else { break };
-            let text = text.trim_start_matches('\u{feff}').trim();
+            let text = text.trim();
             if !text.is_empty() {
                 let record = serde_json::from_str(text).map_err(|error| error.to_string());
                 let pushed = record.and_then(|record| history.push(&record));

@@ -31,9 +31,11 @@ impl Input {
         if bytes.starts_with(npy::MAGIC) {
             return Ok(Self::Npy(path.to_owned(), bytes));
         }
-        star_core::bounded::json::parse(&bytes, JSON_VALUES_MAX).map(Self::Json).map_err(|_| {
+        let text = star_core::text::decode_exact(&bytes).ok();
+        let json = text.and_then(|text| star_core::bounded::json::parse(text.as_bytes(), JSON_VALUES_MAX).ok());
+        json.map(Self::Json).ok_or_else(|| {
             ModelError::wrong(
-                format!("{path} is neither an .npy file nor JSON of at most {JSON_VALUES_MAX} values"),
+                format!("{path} is neither an .npy file nor JSON of at most {JSON_VALUES_MAX} values in UTF-8"),
                 "save it with numpy: np.save(file, array)",
             )
         })

@@ -18,8 +18,7 @@ const DESCRIPTION_CHARACTERS_MAX: usize = 100;
 /// # Ok::<(), star_s3::S3Error>(())
 /// ```
 pub fn normalize(text: &str) -> Result<String, S3Error> {
-    // Some editors begin a file with a byte order mark.
-    let compact = policy::compact(text.trim_start_matches('\u{feff}'))?;
+    let compact = policy::compact(text)?;
     Policy::parse(&compact, Subject::Key)?;
     Ok(compact)
 }
@@ -78,7 +77,7 @@ mod tests {
     fn the_layout_of_a_file_changes_nothing() {
         let compact = r#"{"Statement":[],"Version":"2012-10-17"}"#;
         for text in [compact, "\u{feff}{\r\n \"Version\": \"2012-10-17\",\r\n \"Statement\": []\r\n}\r\n"] {
-            assert_eq!(normalize(text).unwrap(), compact);
+            assert_eq!(normalize(&star_core::text::decode_exact(text.as_bytes()).unwrap()).unwrap(), compact);
         }
         assert_eq!(describe(compact), "allow nothing");
         assert!(normalize("{\"Statement\": [],\n\"Statement\": []}").unwrap_err().message().contains("line 2"));

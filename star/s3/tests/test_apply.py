@@ -121,9 +121,10 @@ def test_a_file_is_shown_and_applied_and_its_repetition_writes_nothing(site: Gat
         SITE.encode(),
         windows.encode("utf-8-sig"),
         windows.encode("utf-16"),
-        SITE.encode("utf-16-be"),
+        f"\ufeff{SITE}".encode("utf-16-be"),
     ]:
         assert apply(site, text_or_bytes).out == "no difference\n"
+    assert "UTF-16 with a byte order mark" in apply(site, SITE.encode("utf-16-be"), code=2).err
     assert json.loads(apply(site, SITE, "--check", "--json").out)["changes"] == 0
     assert revisions(site) == before
 

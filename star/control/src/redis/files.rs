@@ -57,7 +57,7 @@ pub enum RedisFilesError {
 fn read(path: &Path) -> Result<String, RedisFilesError> {
     let unreadable = |source| RedisFilesError::Unreadable { path: path.to_owned(), source };
     let text = star_core::bounded::read_text(path).map_err(unreadable)?;
-    match text.trim_start_matches('\u{feff}').trim_end_matches(['\r', '\n']) {
+    match text.trim_end_matches(['\r', '\n']) {
         "" => Err(RedisFilesError::Empty(path.to_owned())),
         text => Ok(text.to_owned()),
     }

@@ -1,6 +1,7 @@
 //! Reads the result of `mc admin cluster iam export`.
 
 use std::{
+    borrow::Cow,
     collections::BTreeMap,
     fs::{self, File},
     io::{self, Cursor, Read},
@@ -165,7 +166,7 @@ impl Export {
             let has_accounts = [USERS, SERVICE_ACCOUNTS].contains(&name);
             // A file without a field has no entry, and builds nothing.
             let text = bytes.as_deref().filter(|text| text.contains(&b':')).unwrap_or_default();
-            for depth in bounded::json::depths(text) {
+            for depth in bounded::json::depths(decode(text, name)?.as_bytes()) {
                 values += 1;
                 accounts += usize::from(has_accounts && depth == 1);
                 if accounts > ACCOUNTS_MAX {
@@ -206,13 +207,17 @@ fn read_bounded(source: impl Read, name: &str) -> Result<Vec<u8>, ExportError> {
     bounded::read(source, BYTES_MAX).map_err(|error| ExportError(format!("{name} is unreadable: {error}")))
 }
 
+fn decode<'a>(bytes: &'a [u8], name: &str) -> Result<Cow<'a, str>, ExportError> {
+    star_core::text::decode_exact(bytes).map_err(|error| ExportError(format!("{name} is unreadable: {error}")))
+}
+
 fn optional<T: DeserializeOwned>(
     read: &mut impl FnMut(&str) -> Result<Option<Vec<u8>>, ExportError>,
     name: &str,
 ) -> Result<Option<BTreeMap<String, T>>, ExportError> {
     let Some(bytes) = read(name)? else { return Ok(None) };
-    let text = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&bytes);
-    match serde_json::from_slice::<Option<BTreeMap<String, T>>>(text) {
+    let text = decode(&bytes, name)?;
+    match serde_json::from_str::<Option<BTreeMap<String, T>>>(&text) {
         Ok(entries) => Ok(Some(entries.unwrap_or_default())),
         // The error's own text may quote a secret.
         Err(error) => {

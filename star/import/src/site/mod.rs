@@ -17,7 +17,6 @@ mod print;
 mod reader;
 mod run;
 mod state;
-mod text;
 
 use std::{collections::BTreeMap, io};
 
@@ -28,12 +27,14 @@ pub use self::{
     plan::{Denies, GeneratedKey, Plan},
     run::Run,
     state::State,
-    text::FILE_BYTES_MAX,
 };
 use self::{parse_bucket::WantedBucket, parse_key::WantedKey, reader::Node};
 
 /// The name of the key that `star s3 --single` adds for itself. It is neither printed nor pruned.
 pub const SINGLE_KEY: &str = "s3-single";
+
+/// The size limit of the file, and of each file that it names.
+pub const FILE_BYTES_MAX: usize = 16 << 20;
 
 /// Enough for 10,000 buckets with rules.
 const TOKENS_MAX: usize = 1_000_000;
@@ -75,7 +76,7 @@ pub struct Site {
 impl Site {
     /// Parses a file, and checks all that does not depend on a cluster.
     pub fn parse(bytes: &[u8], inputs: &dyn Inputs) -> Result<Self, FileError> {
-        let text = text::decode(bytes)?;
+        let text = star_core::text::decode(bytes).map_err(|error| FileError::new(error.line, error.to_string()))?;
         star_core::bounded::toml::check(&text, TOKENS_MAX)
             .map_err(|why| FileError::new(1, format!("{why}. Split it")))?;
         let line_ends: Vec<_> = text.match_indices('\n').map(|(offset, _)| offset).collect();

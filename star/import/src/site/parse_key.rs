@@ -5,7 +5,6 @@ use star_core::security::{KeyFile, KeyRecord, OldSecret, Rights, Secret};
 use super::{
     Inputs, Result, policy,
     reader::{Node, Table},
-    text,
 };
 
 const RIGHTS: [&str; 7] = ["read", "write", "add", "put", "delete", "manage", "admin"];
@@ -148,7 +147,7 @@ fn read_secret(source: Node<'_>, inputs: &dyn Inputs) -> Result<(Option<String>,
     let text = if source.name.ends_with("_env") {
         // The error omits the name, which may be the secret itself by mistake.
         let bytes = inputs.variable(source.text()?).ok_or_else(|| source.invalid("that variable is not set"))?;
-        text::decode(&bytes).map_err(|_| source.invalid("that variable is not UTF-8"))?
+        star_core::text::decode(&bytes).map_err(|_| source.invalid("that variable is not UTF-8"))?
     } else {
         source.file(inputs)?
     };

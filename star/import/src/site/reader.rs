@@ -6,7 +6,7 @@ use chrono::{DateTime, NaiveDate, NaiveTime};
 use star_core::config::units::parse_size;
 use toml::de::DeValue;
 
-use super::{FileError, Inputs, Result, text};
+use super::{FileError, Inputs, Result};
 
 /// Returns the line of a byte, from 1.
 pub(super) fn line_at(line_ends: &[usize], offset: usize) -> usize {
@@ -165,7 +165,7 @@ impl<'a> Node<'a> {
         let unreadable =
             |error| self.invalid(format_args!("cannot read the file, whose path is relative to this one: {error}"));
         let bytes = inputs.file(self.text()?).map_err(unreadable)?;
-        text::decode(&bytes).map_err(|error| self.invalid(error.message))
+        star_core::text::decode(&bytes).map_err(|error| self.invalid(format_args!("cannot read the file: {error}")))
     }
 }
 

@@ -29,11 +29,10 @@ pub(super) fn status(bucket: &Bucket) -> Result<Response> {
 
 pub(super) async fn set(call: &Call, bucket: &Bucket, source: &mut Source) -> Result<Response> {
     let name = &call.request.bucket;
-    let text = String::from_utf8(call.read_document(source).await?);
-    let text = text.map_err(|_| Code::MalformedPolicy.because("the policy is not UTF-8"))?;
-    // Some editors begin a file with a byte order mark.
-    let text = text.trim_start_matches('\u{feff}');
-    let policy = Policy::parse(text, Subject::Bucket(name))?;
+    let document = call.read_document(source).await?;
+    let text =
+        star_core::text::decode_exact(&document).map_err(|error| Code::MalformedPolicy.because(error.to_string()))?;
+    let policy = Policy::parse(&text, Subject::Bucket(name))?;
     if call.has_key_policy() && !is_planted("key-publishes-anything") {
         check_within_limits(call, &policy)?;
     }
@@ -71,7 +70,7 @@ pub(super) async fn set(call: &Call, bucket: &Bucket, source: &mut Source) -> Re
             .await
             .map_err(|why| refused(&why.to_string()))?;
     }
-    replace(call, Some((text, &policy))).await?;
+    replace(call, Some((&*text, &policy))).await?;
     if policy.has_wider_native_deny() {
         warn!(
             bucket = name,

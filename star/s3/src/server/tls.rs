@@ -11,8 +11,7 @@ use rustls::{
     ServerConfig,
     pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject},
 };
-use star_core::bounded::{self, SMALL_FILE_BYTES_MAX};
-use star_core::{Clock, Time};
+use star_core::{Clock, Time, bounded};
 use tokio_rustls::TlsAcceptor;
 use tracing::{info, warn};
 
@@ -66,8 +65,8 @@ pub(super) enum CertificateError {
 }
 
 fn read((chain, key): &(PathBuf, PathBuf)) -> Result<Contents, CertificateError> {
-    let text = |path: &Path| match bounded::read_file(path, SMALL_FILE_BYTES_MAX) {
-        Ok(bytes) => Ok(bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&bytes).to_vec()),
+    let text = |path: &Path| match bounded::read_text(path) {
+        Ok(pem) => Ok(pem.into_bytes()),
         Err(error) => Err(CertificateError::Unreadable { path: path.to_owned(), cause: error.to_string() }),
     };
     let certificates =

@@ -283,9 +283,15 @@ pub(super) fn security(server: &ServerLine) -> Option<&SecurityStatus> {
     server.own.as_ref()?.security.as_ref()
 }
 
-/// Reads a certificate or an export; `-` is stdin.
-pub(crate) fn read_small(path: &Path) -> Result<Vec<u8>, CliError> {
+/// Reads a small file; `-` is stdin.
+pub(super) fn read_small(path: &Path) -> Result<Vec<u8>, CliError> {
     let source = if path == Path::new("-") { Path::new("/dev/stdin") } else { path };
     bounded::read_file(source, SMALL_FILE_BYTES_MAX)
+        .map_err(|error| CliError::usage(format!("cannot read {}: {error}", path.display())))
+}
+
+/// Reads and decodes a small file of text; `-` is stdin.
+pub(crate) fn read_text(path: &Path) -> Result<String, CliError> {
+    star_core::text::decode(&read_small(path)?)
         .map_err(|error| CliError::usage(format!("cannot read {}: {error}", path.display())))
 }

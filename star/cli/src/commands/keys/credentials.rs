@@ -6,7 +6,7 @@ use serde_json::Value;
 use star_core::bounded::json;
 use star_core::security::Secret;
 
-use super::admin::read_small;
+use super::admin::read_text;
 use crate::error::CliError;
 
 /// The names of the two values, in lower case and without separators.
@@ -16,23 +16,12 @@ const SECRET_NAMES: [&str; 6] =
 
 /// Reads a file, or stdin for `-`. The error never quotes the content.
 pub(crate) fn read(path: &Path) -> Result<(String, Secret), CliError> {
-    let found = decode(&read_small(path)?).and_then(|text| parse(&text));
+    let found = parse(&read_text(path)?);
     found.map(|(id, secret)| (id, Secret::new(secret))).ok_or_else(|| {
         CliError::usage(format!("{} does not have exactly one id and one secret", path.display())).hint(
             "give ID:SECRET, the two on separate lines, an AWS credentials or .env file with one key, or JSON with accessKey and secretKey",
         )
     })
-}
-
-/// Decodes UTF-8, or the UTF-16 that PowerShell writes.
-pub(super) fn decode(bytes: &[u8]) -> Option<String> {
-    let text = match bytes {
-        [0xff, 0xfe, rest @ ..] => {
-            String::from_utf16(&rest.as_chunks().0.iter().copied().map(u16::from_le_bytes).collect::<Vec<_>>()).ok()?
-        }
-        _ => str::from_utf8(bytes).ok()?.to_owned(),
-    };
-    Some(text.trim_start_matches('\u{feff}').to_owned())
 }
 
 fn parse(text: &str) -> Option<(String, String)> {
@@ -71,6 +60,8 @@ fn fields(text: &str, lines: &[&str]) -> Vec<(String, String)> {
 
 #[cfg(test)]
 mod tests {
+    use star_core::text::decode;
+
     use super::*;
 
     #[test]
@@ -78,7 +69,7 @@ mod tests {
         for text in [
             "app:se/cr+et=\n",
             "app se/cr+et=",
-            "\u{feff}app\r\nse/cr+et=\r\n\r\n",
+            "app\r\nse/cr+et=\r\n\r\n",
             "[default]\nregion = x\naws_access_key_id = app\naws_secret_access_key = se/cr+et=\n",
             "# keys\nexport AWS_ACCESS_KEY_ID=app\nexport AWS_SECRET_ACCESS_KEY='se/cr+et='",
             "MINIO_ROOT_USER=app\nMINIO_ROOT_PASSWORD=\"se/cr+et=\"",
@@ -86,9 +77,9 @@ mod tests {
             "Access key ID,Secret access key\r\napp,se/cr+et=\r\n",
             r#"{"url": "http://x", "accessKey": "app", "secretKey": "se/cr+et="}"#,
         ] {
-            let utf16: Vec<_> =
-                "\u{feff}".encode_utf16().chain(text.encode_utf16()).flat_map(u16::to_le_bytes).collect();
-            for bytes in [text.as_bytes(), &utf16] {
+            let marked = format!("\u{feff}{text}");
+            let utf16: Vec<_> = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();
+            for bytes in [text.as_bytes(), marked.as_bytes(), &utf16] {
                 assert_eq!(parse(&decode(bytes).unwrap()), Some(("app".to_owned(), "se/cr+et=".to_owned())), "{text}");
             }
         }

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use star_core::{Clock, config::units::parse_duration, security::Rights};
 
-use super::{admin::read_small, credentials::decode};
+use super::admin::read_text;
 use crate::{error::CliError, output};
 
 #[derive(Debug, Args)]
@@ -68,8 +68,7 @@ fn read_policy(path: &Path) -> Result<String, CliError> {
     let invalid = |why: &str| {
         CliError::usage(format!("{} is not a valid policy for a key: {}", path.display(), output::printable(why)))
     };
-    let text = decode(&read_small(path)?).ok_or_else(|| invalid("it is not text"))?;
-    star_s3::key_policy::normalize(&text).map_err(|error| invalid(error.message()))
+    star_s3::key_policy::normalize(&read_text(path)?).map_err(|error| invalid(error.message()))
 }
 
 /// When a key or a secret ends, in milliseconds since 1970. `None` is never.

@@ -9,14 +9,14 @@ use star_core::{
 };
 
 use super::{
-    admin::{Admin, read_small},
+    admin::{Admin, read_text},
     clients::{describe_key, find, is_expired},
     report,
 };
 use crate::{error::CliError, output};
 
 pub(super) async fn run(admin: &Admin<'_>, path: &Path, allowed: &[String]) -> Result<(), CliError> {
-    let saved = Keyring::decrypt(&read_small(path)?, &admin.contents.secret);
+    let saved = Keyring::decrypt(read_text(path)?.as_bytes(), &admin.contents.secret);
     let saved = saved.map_err(|error| CliError::from(error).context(format!("cannot import {}", path.display())))?;
     let allowed: Result<Vec<_>, _> = allowed.iter().map(|name| find(&saved, name)).collect();
     let allowed = allowed.map_err(|error| error.hint("--allow-revoked takes the name of a key in the export"))?;

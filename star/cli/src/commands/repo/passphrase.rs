@@ -81,15 +81,14 @@ fn parse(bytes: &[u8], name: &str) -> Result<String, CliError> {
     if bytes.len() > BYTES_MAX {
         return Err(CliError::usage(format!("{name} is longer than {BYTES_MAX} bytes")));
     }
-    let Some(text) = str::from_utf8(bytes).ok().filter(|text| !text.contains('\0')) else {
-        return Err(CliError::usage(format!("{name} is not UTF-8 text"))
-            .hint("save it as UTF-8, or encode random bytes with base64"));
-    };
-    let text = text.strip_prefix('\u{feff}').unwrap_or(text).trim_end_matches(['\r', '\n']);
+    let text = star_core::text::decode(bytes).map_err(|error| {
+        CliError::usage(format!("cannot read {name}: {error}")).hint("if it has random bytes, encode them with base64")
+    })?;
+    let text = text.trim_end_matches(['\r', '\n']);
     if text.is_empty() {
         return Err(CliError::usage(format!("{name} is empty")));
     }
-    Ok(text.replace("\r\n", "\n"))
+    Ok(text.to_owned())
 }
 
 #[cfg(test)]
@@ -101,7 +100,8 @@ mod tests {
         for text in [" a\nb ", " a\nb \n", "\u{feff} a\r\nb \r\n\r\n"] {
             assert_eq!(parse(text.as_bytes(), "it").expect(text), " a\nb ");
         }
-        for bytes in [&b""[..], b"\r\n", b"\xff\xfea\0", b"a\0", &[b'a'; BYTES_MAX + 1]] {
+        assert_eq!(parse(b"\xff\xfea\0\r\0\n\0", "it").expect("UTF-16"), "a");
+        for bytes in [&b""[..], b"\r\n", b"\xff\xfea", b"f\xfcr", b"a\0", &[b'a'; BYTES_MAX + 1]] {
             assert!(parse(bytes, "it").is_err(), "{bytes:?}");
         }
     }

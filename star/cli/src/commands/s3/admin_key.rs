@@ -1,13 +1,10 @@
 //! The gateway's own S3 key, which has all rights and is not one of the cluster's client keys.
 
-use std::{
-    env::{self, VarError},
-    fs::File,
-    io::{self, Read},
-};
+use std::env::{self, VarError};
 
 use serde::{Deserialize, Serialize};
 use star_core::{
+    bounded,
     config::expand_home,
     security::{KeyRecord, RevokedSecrets, Rights, Secret},
 };
@@ -134,8 +131,7 @@ fn variable(name: &str) -> Result<Option<String>, CliError> {
 
 /// The error omits the path, which may be the secret itself by mistake.
 fn read_secret(path: String) -> Result<String, CliError> {
-    let text = File::open(expand_home(path.into()))
-        .and_then(|file| io::read_to_string(file.take(2 * SECRET_BYTES_MAX as u64)))
+    let text = bounded::read_text(&expand_home(path.into()))
         .map_err(|error| CliError::usage(format!("cannot read the file that {SECRET_FILE} names: {error}")))?;
-    Ok(text.trim_start_matches('\u{feff}').trim().to_owned())
+    Ok(text.trim().to_owned())
 }

@@ -6,8 +6,10 @@ use std::{
 };
 
 use star_core::{
+    bounded,
     cluster::ServerInfo,
     config::{Config, FILE_NAME},
+    text::decode,
 };
 use star_raft::Description;
 use toml_edit::{Array, DocumentMut, InlineTable, Item, Table, Value};
@@ -25,8 +27,8 @@ impl OwnSettings {
     pub(super) fn read(file: Option<&Path>) -> Result<Self, CliError> {
         let Some(file) = file else { return Ok(Self::default()) };
         let failed = |error: &dyn std::fmt::Display| CliError::new(format!("cannot read {}: {error}", file.display()));
-        let text = fs::read_to_string(file).map_err(|error| failed(&error))?;
-        text.trim_start_matches('\u{feff}').parse().map(Self).map_err(|error| failed(&error))
+        let text = bounded::read_text(file).map_err(|error| failed(&error))?;
+        text.parse().map(Self).map_err(|error| failed(&error))
     }
 
     pub(super) fn get(&self, key: &str) -> Option<&Item> {
@@ -91,8 +93,8 @@ impl JoinedSettings {
             };
             CliError::new(format!("cannot save the cluster's settings as {}: {error}", path.display())).hint(hint)
         };
-        let before = file.map(fs::read_to_string).transpose().map_err(|error| failed(&error))?;
-        let text = before.as_deref().unwrap_or_default().trim_start_matches('\u{feff}');
+        let before = file.map(fs::read).transpose().map_err(|error| failed(&error))?;
+        let text = decode(before.as_deref().unwrap_or_default()).map_err(|error| failed(&error))?;
         let mut document: DocumentMut = text.parse().map_err(|error| failed(&error))?;
         // Without a file, the folder may be elsewhere than beside the new one.
         if file.is_none() && config.key_folder().exists() {
@@ -104,7 +106,7 @@ impl JoinedSettings {
                 document.entry(section).or_insert(Item::Table(Table::new()))[key] = Item::Value(value);
             }
         }
-        replace(path, &document.to_string()).map_err(|error| failed(&error))?;
+        replace(path, document.to_string().as_bytes()).map_err(|error| failed(&error))?;
         // The cluster's settings may be invalid together with those of this file.
         if let Err(error) = Config::load(Some(path), std::iter::empty(), &[]) {
             before.map_or_else(|| fs::remove_file(path), |before| replace(path, &before))?;
@@ -115,6 +117,6 @@ impl JoinedSettings {
 }
 
 /// Writes a file atomically. An existing one keeps its permissions and, if this user may set that, its owner.
-fn replace(path: &Path, text: &str) -> io::Result<()> {
-    AtomicFile::create_with_mode(path, 0o644)?.finish_with(text.as_bytes())
+fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    AtomicFile::create_with_mode(path, 0o644)?.finish_with(bytes)
 }

@@ -1,10 +1,10 @@
 //! Builds the site record of a running cluster.
 
-use std::{collections::BTreeMap, fs, time::Duration};
+use std::{collections::BTreeMap, time::Duration};
 
 use star::StarClient;
 use star_control::{ServerRecord, key_index};
-use star_core::{config::Config, security::Secret};
+use star_core::{bounded, config::Config, security::Secret};
 
 use super::{
     FOLDER_FILES, FORMAT, Keys, Server, Site,
@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     args::GlobalArgs,
-    commands::{keys::admin::read_small, s3::SingleSite},
+    commands::{keys::admin::read_text, s3::SingleSite},
     error::CliError,
     output, settings,
 };
@@ -94,7 +94,7 @@ async fn read_keys(global: &GlobalArgs, config: &Config, survey: &Survey) -> Res
     for name in FOLDER_FILES {
         let path = admin.folder.path().join(name);
         if path.exists() {
-            folder.insert(name.to_owned(), Secret::new(String::from_utf8_lossy(&read_small(&path)?)));
+            folder.insert(name.to_owned(), Secret::new(read_text(&path)?));
         }
     }
     Ok(Keys { folder, export })
@@ -103,5 +103,5 @@ async fn read_keys(global: &GlobalArgs, config: &Config, survey: &Survey) -> Res
 /// Returns this command's configuration file, unless it is of another cluster than the one that --connect names.
 fn read_config_file(global: &GlobalArgs, config: &Config, survey: &Survey) -> Result<Option<Secret>, CliError> {
     let file = settings::file(global).filter(|path| path.is_file() && config.cluster.name == survey.state.name());
-    Ok(file.map(fs::read_to_string).transpose()?.map(Secret::new))
+    Ok(file.map(|path| bounded::read_text(&path)).transpose()?.map(Secret::new))
 }

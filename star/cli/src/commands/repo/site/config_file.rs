@@ -13,7 +13,8 @@ const REMOVED: [(&str, &str); 3] = [("cluster", "keys_directory"), ("client", "k
 
 /// Returns the saved file, if there is one, with the servers and the settings that the cluster had.
 pub(super) fn text(site: &Site) -> Result<String, CliError> {
-    let saved = site.config_file.as_ref().map_or("", |text| text.expose().trim_start_matches('\u{feff}'));
+    let saved = site.config_file.as_ref().map_or("", |text| text.expose());
+    let saved = star_core::text::decode(saved.as_bytes())?;
     // The parser's error may quote a password.
     let mut document: DocumentMut =
         saved.parse().map_err(|_| CliError::new("the saved configuration file is not valid TOML"))?;

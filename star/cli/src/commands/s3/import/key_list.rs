@@ -1,7 +1,6 @@
 //! Reads the file of `--keys`.
 
 use std::{
-    borrow::Cow,
     collections::{BTreeMap, BTreeSet},
     io,
     path::Path,
@@ -26,22 +25,8 @@ pub(super) fn read(path: &Path, buckets: &[String]) -> Result<Keys, CliError> {
     keys.map_err(|why| CliError::usage(format!("cannot read keys from {}: {why}", path.display())))
 }
 
-/// Decodes UTF-8, or UTF-16 with a byte order mark.
-fn decode(bytes: &[u8]) -> Option<Cow<'_, str>> {
-    let utf16 = |unit: fn([u8; 2]) -> u16| match bytes.as_chunks() {
-        (pairs, []) => char::decode_utf16(pairs.iter().copied().map(unit)).collect::<Result<Cow<'_, str>, _>>().ok(),
-        _ => None,
-    };
-    match bytes {
-        [0xff, 0xfe, ..] => utf16(u16::from_le_bytes),
-        [0xfe, 0xff, ..] => utf16(u16::from_be_bytes),
-        _ => str::from_utf8(bytes).ok().map(Cow::Borrowed),
-    }
-}
-
 fn parse(bytes: &[u8], buckets: &[String]) -> Result<Keys, String> {
-    let text = decode(bytes).ok_or("it is neither UTF-8 nor UTF-16")?;
-    let text = text.strip_prefix('\u{feff}').unwrap_or(&text);
+    let text = star_core::text::decode_exact(bytes).map_err(|error| error.to_string())?;
     // Spaces belong to a key. With the separator NUL, so do line breaks.
     let separator = if text.contains('\0') { '\0' } else { '\n' };
     let lines = text.split(separator).map(|line| line.strip_suffix('\r').filter(|_| separator == '\n').unwrap_or(line));

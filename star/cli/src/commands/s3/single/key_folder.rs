@@ -30,7 +30,8 @@ impl KeyDamage {
                     .hint("run as the owner of the data directory, or correct the permissions"));
             }
         }
-        let secret = fs::read_to_string(folder.join(SECRET)).ok().and_then(|text| ClusterSecret::from_text(&text));
+        let secret =
+            star_core::bounded::read_text(&folder.join(SECRET)).ok().and_then(|text| ClusterSecret::from_text(&text));
         let is_secret_intact =
             secret.is_some_and(|secret| client_keys.is_none_or(|document| Keyring::decrypt(document, &secret).is_ok()));
         let path = folder.display();
