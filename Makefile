@@ -157,7 +157,7 @@ measure-upgrade: ## Upgrade three servers of the program OLD with OBJECTS=100000
 	scripts/need.sh cc
 	$(CARGO) build --release
 	scripts/python.sh install
-	$(BUILD)/python-test/environment/bin/python scripts/measure-upgrade.py "$(OLD)" $(TARGET)/star --objects $(OBJECTS)
+	$(BUILD)/python-test/environment/bin/python lab/bench/measure-upgrade.py "$(OLD)" $(TARGET)/star --objects $(OBJECTS)
 
 sanitize: ## Run the tests of the mapped store under the address sanitizer
 	scripts/sanitize.sh address

@@ -118,7 +118,7 @@ backup_test() {
     conda_programs "$target/backup-peers" "minio restic" minio-server restic && "$cargo" build --quiet --release || return
     python3 -m venv --clear "$environment" && scripts/python.sh into "$environment" || return
     "$environment/bin/pip" --disable-pip-version-check install --quiet boto3 numpy || return
-    "$environment/bin/python" scripts/measure-backup.py "$target/release/star" \
+    "$environment/bin/python" lab/bench/measure-backup.py "$target/release/star" \
         --gigabytes 3 --objects 300000 --cpu-gigabytes 1 --keys 2000000
 }
 
@@ -134,7 +134,7 @@ ageing_test() {
 
 # PEER names another build of `star`, whose time is then compared.
 growth_test() {
-    "$cargo" build --quiet --workspace --tests && scripts/measure-growth.py "$target/debug/star" ${PEER:+--peer "$PEER"}
+    "$cargo" build --quiet --workspace --tests && lab/bench/measure-growth.py "$target/debug/star" ${PEER:+--peer "$PEER"}
 }
 
 # It compares latencies, so it takes the optimized program and package.
@@ -142,7 +142,7 @@ fleet_test() {
     local environment="$target/fleet-environment"
     scripts/need.sh ip && "$cargo" build --quiet --release || return
     python3 -m venv --clear "$environment" && scripts/python.sh into "$environment" || return
-    "$environment/bin/python" scripts/measure-fleet.py "$target/release/star"
+    "$environment/bin/python" lab/bench/measure-fleet.py "$target/release/star"
 }
 
 site_test() {

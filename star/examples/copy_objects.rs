@@ -1,4 +1,4 @@
-//! Loads a cluster in bulk, for `scripts/measure-many-objects.py`: `copy_objects ADDRESS PREFIX FIRST END`.
+//! Loads a cluster in bulk, for `lab/bench/measure-many-objects.py`: `copy_objects ADDRESS PREFIX FIRST END`.
 //!
 //! Object `n` is a copy of `PREFIXtemplate-<n % 256>`, with its attributes. Its key is a hash of `n`, so the keys come in random order.
 

@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
 """Measures the latency of writes while one of three servers is sick, for Star and for etcd. It needs root.
 
-    scripts/measure-sick-server.py target/release/star --etcd etcd
-    scripts/measure-sick-server.py target/release/star --systems star --roles follower --faults loss disk
+    lab/bench/measure-sick-server.py target/release/star --etcd etcd
+    lab/bench/measure-sick-server.py target/release/star --systems star --roles follower --faults loss disk
 
     pauses   the process is stopped for 300 ms of each 500
     quota    it may use 1 % of a core

@@ -2,7 +2,7 @@
 """Measures how long workers take to serve a new revision of a model: from Star, and from MinIO with `rclone sync`.
 
     python3 -m venv V && scripts/python.sh into V && V/bin/pip install torch transformers
-    V/bin/python scripts/measure-rollout.py target/release/star --minio minio --rclone rclone
+    V/bin/python lab/bench/measure-rollout.py target/release/star --minio minio --rclone rclone
 
 It needs root, 12 GiB of memory and 20 GB of disk. Each server and each worker has a network namespace.
 The exit code is 1 if a target is missed, and 2 if one could not be measured. See DESIGN/benchmarks/models.md.

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Measures how long a cluster takes to grow from three to eight servers, with three replicas.
 
-    scripts/measure-growth.py target/release/star --peer /path/to/another/star
+    lab/bench/measure-growth.py target/release/star --peer /path/to/another/star
 
 A client writes and reads throughout. Afterwards every object is read from each of its replicas. The rate limit is low,
 so that it bounds the time. The exit code is 1 if a request fails, an object is wrong, or a star moves needlessly. It is

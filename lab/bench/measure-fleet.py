@@ -2,8 +2,8 @@
 """Checks that workers with a cache fetch and hold a model once for each machine, and do not affect writes.
 
     python3 -m venv V && scripts/python.sh into V
-    V/bin/python scripts/measure-fleet.py target/release/star
-    V/bin/python scripts/measure-fleet.py target/release/star --workers 2 --model 40 --large 32
+    V/bin/python lab/bench/measure-fleet.py target/release/star
+    V/bin/python lab/bench/measure-fleet.py target/release/star --workers 2 --model 40 --large 32
 
 It needs root, 10 GiB of memory and 25 GB of disk. Each server and each worker has a network namespace.
 A push sends unchanged files of up to 4 MiB again, so a model below 34 MB misses that target.

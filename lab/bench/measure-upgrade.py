@@ -2,7 +2,7 @@
 """Upgrades three servers and an S3 gateway by a full stop while clients write, and prints the pause. It needs boto3.
 
     make measure-upgrade OLD=/usr/bin/star
-    scripts/measure-upgrade.py OLD_STAR NEW_STAR --objects 1000000
+    lab/bench/measure-upgrade.py OLD_STAR NEW_STAR --objects 1000000
 
 The old program runs with default settings, and is filled with objects of 100 bytes through S3. The script then stops
 the gateway, stops all servers at once, and starts the new program. It fails unless it reads every object and every

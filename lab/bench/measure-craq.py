@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
 """Measures Star beside CRAQ and Redis, and prints the tables of DESIGN/benchmarks/craq.md. Needs root.
 
-    scripts/measure-craq.py target/release/star report
-    scripts/measure-craq.py target/release/star report --limits virtual core --loads 64 256 --servers 7 --rounds 1
+    lab/bench/measure-craq.py target/release/star report
+    lab/bench/measure-craq.py target/release/star report --limits virtual core --loads 64 256 --servers 7 --rounds 1
 
 Runs `star compare` once for each limit, which takes less than ten minutes in all. Its full results are in one
 subdirectory for each. Each system counts with its best layout. Of redis-server and valkey-server on the PATH, the

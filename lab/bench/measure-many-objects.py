@@ -2,12 +2,12 @@
 """Measures S3 servers that hold more objects of 100 bytes than fit into 512 MiB. It needs root.
 
     cargo build --release --bin star --example copy_objects
-    scripts/measure-many-objects.py load one star target/release/star --objects 30000000
-    scripts/measure-many-objects.py load three three target/release/star --objects 10000000
-    scripts/measure-many-objects.py load garage garage garage --seconds 1800
-    scripts/measure-many-objects.py load minio minio minio --seconds 1800
-    scripts/measure-many-objects.py measure one three garage minio
-    scripts/measure-many-objects.py restarts one
+    lab/bench/measure-many-objects.py load one star target/release/star --objects 30000000
+    lab/bench/measure-many-objects.py load three three target/release/star --objects 10000000
+    lab/bench/measure-many-objects.py load garage garage garage --seconds 1800
+    lab/bench/measure-many-objects.py load minio minio minio --seconds 1800
+    lab/bench/measure-many-objects.py measure one three garage minio
+    lab/bench/measure-many-objects.py restarts one
 
 `load` fills a directory: Star in bulk, and the others through S3 for the given time. It continues an earlier load.
 `measure` starts the servers of each directory in turn, checks a sample, and prints the CPU time of each request.

@@ -2,7 +2,7 @@
 """Measures backups into a repository on MinIO, and the restore of a whole site from it.
 
     python3 -m venv V && scripts/python.sh into V && V/bin/pip install boto3 numpy
-    V/bin/python scripts/measure-backup.py target/release/star --minio minio --restic restic
+    V/bin/python lab/bench/measure-backup.py target/release/star --minio minio --restic restic
 
 The steps:
     backup   a run under writes that is killed twice, and a second run after 1 % has changed

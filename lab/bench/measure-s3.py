@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Measures one node of each S3 server, one after the other, and prints a table.
 
-    scripts/measure-s3.py star=target/release/star minio=minio garage=garage seaweedfs=weed
+    lab/bench/measure-s3.py star=target/release/star minio=minio garage=garage seaweedfs=weed
 
 The servers keep their files in the temporary directory, which should be on a disk.
 """

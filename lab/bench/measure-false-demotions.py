@@ -1,9 +1,9 @@
 #!/usr/bin/env python3
 """Checks that Star demotes none of three healthy servers under full load. It needs root.
 
-    scripts/measure-false-demotions.py target/release/star target/release/star-lab busy
-    scripts/measure-false-demotions.py target/release/star target/release/star-lab sites
-    scripts/measure-false-demotions.py target/release/star target/release/star-lab quiet --large
+    lab/bench/measure-false-demotions.py target/release/star target/release/star-lab busy
+    lab/bench/measure-false-demotions.py target/release/star target/release/star-lab sites
+    lab/bench/measure-false-demotions.py target/release/star target/release/star-lab quiet --large
 
     quiet    with neither spinning processes nor distance
     busy     beside 50 processes that spin

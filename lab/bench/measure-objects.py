@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
 """Measures a very large object, and a listing among very many keys, on temporary servers.
 
-    scripts/measure-objects.py target/release/star stream --gigabytes 5
-    scripts/measure-objects.py target/release/star folders --keys 10000000
+    lab/bench/measure-objects.py target/release/star stream --gigabytes 5
+    lab/bench/measure-objects.py target/release/star folders --keys 10000000
 
 `stream` starts three servers with 512 MiB each. It pipes an object into `star set KEY -`, and compares the output of
 `star get KEY` with it. Meanwhile `star bench` reads and writes 100 bytes over TCP, at all servers and at fixed rates.
