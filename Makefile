@@ -55,7 +55,7 @@ build: ## Build everything, optimized
 
 programs: ## Build the fastest programs into DIST_DIR=dist, with a profile that it records first; compiles twice
 	scripts/need.sh cc
-	scripts/dist.sh build $(DIST_DIR)
+	packaging/dist.sh build $(DIST_DIR)
 
 dist: programs ## After `make programs`, build the wheel, the archive, the Debian package, the image and the Helm chart
 	scripts/python.sh wheel $(DIST_DIR) $(DIST_DIR)/star || [ $$? -eq 3 ] # Without a recent Python, there is no wheel.
@@ -125,7 +125,7 @@ bench: programs ## After `make programs`, measure Star beside CRAQ, Raft, etcd, 
 
 profile: ## Record the profile for `make dist` again
 	scripts/need.sh cc
-	scripts/dist.sh profile
+	packaging/dist.sh profile
 
 sim: ## Run the simulator over SEEDS=0..10000 with MODE=churn and mixed flags on all cores; resumes an interrupted run
 	$(CARGO) build --release --package star-sim --bin sim
@@ -150,7 +150,7 @@ damage: ## Damage the files of real servers in every way of the damage matrix; C
 
 fuzz: ## Fuzz each decoder for FUZZ_SECONDS=30; TARGETS="json journal" runs only those
 	scripts/need.sh cc c++
-	scripts/fuzz.sh $(FUZZ_SECONDS) $(TARGETS)
+	fuzz/run.sh $(FUZZ_SECONDS) $(TARGETS)
 
 measure-upgrade: ## Upgrade three servers of the program OLD with OBJECTS=1000000 by a full stop, and print the pause of a client
 	@[ -n "$(OLD)" ] || { echo "error: name the program to upgrade from: make measure-upgrade OLD=/usr/bin/star" >&2; exit 2; }

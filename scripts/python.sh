@@ -64,7 +64,7 @@ build() {
 
 # Adds the program $1 to the built wheel, which pip then installs as the command `star`. $2 is `deflate` or `store`.
 add_program() {
-    wheel="$("$python" scripts/add-program.py "$wheel" "$1" "$2")"
+    wheel="$("$python" packaging/add-program.py "$wheel" "$1" "$2")"
 }
 
 # Creates the environment of the tests, unless it is complete.

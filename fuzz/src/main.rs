@@ -1,4 +1,4 @@
-//! Runs the target that `STAR_FUZZ_TARGET` names under libFuzzer. `scripts/fuzz.sh` starts it.
+//! Runs the target that `STAR_FUZZ_TARGET` names under libFuzzer. `fuzz/run.sh` starts it.
 //!
 //! With `STAR_FUZZ_SEEDS=<directory>`, it instead writes each target's seeds to `<directory>/<target>/`, and prints the targets' names.
 #![no_main]
