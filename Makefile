@@ -41,8 +41,11 @@ PARTS ?=
 .NOTPARALLEL:
 .PHONY: help install build dist programs test-dist run quick test stress soak lint check python fmt redis objstore triton stop status bench profile sim chaos damage measure-upgrade fuzz sanitize clean tools built-tools
 
-help: ## Show this list
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-10s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+# Lists the targets with "##" and their descriptions, and then the names of those with "###".
+help:
+	@awk -F ':.* ## ' '/^[a-z-]+:.* ## / { printf "  make %-10s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	@printf '\nFurther targets, which the Makefile describes:\n'
+	@awk -F : '/^[a-z-]+:.* ### / { names = names " " $$1 } END { print " " names }' $(MAKEFILE_LIST)
 
 install: ## Build only the program `star`, and install it into ~/.cargo/bin, or into PREFIX/bin
 	scripts/need.sh cc
@@ -53,15 +56,15 @@ build: ## Build everything, optimized
 	$(CARGO) build --release
 	$(CARGO) build --release --package star-sim
 
-programs: ## Build the fastest programs into DIST_DIR=dist, with a profile that it records first; compiles twice
+programs: ### Build the fastest programs into DIST_DIR=dist, with a profile that it records first; compiles twice
 	scripts/need.sh cc
 	packaging/dist.sh build $(DIST_DIR)
 
-dist: programs ## After `make programs`, build the wheel, the archive, the Debian package, the image and the Helm chart
+dist: programs ## Build the fastest programs, the wheel, the archive, the Debian package, the image and the Helm chart
 	scripts/python.sh wheel $(DIST_DIR) $(DIST_DIR)/star || [ $$? -eq 3 ] # Without a recent Python, there is no wheel.
 	packaging/build.sh $(DIST_DIR) $(DIST_DIR)
 
-test-dist: ## Install and run the packages in DIST_DIR=dist, as root; DIST_TESTS="not cargo" compiles nothing
+test-dist: ### Install and run the packages in DIST_DIR=dist, as root; DIST_TESTS="not cargo" compiles nothing
 	packaging/tests/run.sh $(DIST_DIR) -k '$(DIST_TESTS)'
 
 run: ## Run a demo: store the files of DIR=. in five servers, kill and restart them, verify every object, and exit
@@ -78,15 +81,15 @@ test: ## Run the tests; installs what they need (cargo-nextest, Redis, Python pa
 	scripts/need.sh cc
 	scripts/test.sh $(if $(WITH_LINTS),--lint)
 
-stress: ## Run the tests that your change adds or alters ROUNDS=20 times, beside busy processes; BASE=COMMIT or TESTS=NAME selects others
+stress: ### Run the tests that your change adds or alters ROUNDS=20 times, beside busy processes; BASE=COMMIT or TESTS=NAME selects others
 	scripts/need.sh cc
 	scripts/stress.sh
 
-soak: ## Run the long tests, or PARTS="rust docs sim chaos damage disks ageing fuzz sanitize s3 network together compare python dist"; resumes an interrupted run
+soak: ### Run the long tests, or PARTS="rust docs sim chaos damage disks ageing fuzz sanitize s3 network together compare python dist"; resumes an interrupted run
 	scripts/need.sh cc
 	scripts/soak.sh $(PARTS)
 
-check: lint test ## Run `make lint` and `make test`; .ci/run does that too, and allows no skips
+check: lint test ### Run `make lint` and `make test`; .ci/run does that too, and allows no skips
 
 lint: ## Check the format, lints, types and API docs
 	CARGO="$(CARGO)" scripts/lint.sh
@@ -120,18 +123,18 @@ stop: built-tools ## Stop the star servers, Redis and Triton
 status: built-tools ## Show what runs, and whether it is healthy
 	$(TARGET)/service_manager status all
 
-bench: programs ## After `make programs`, measure Star beside CRAQ, Raft, etcd, Redis, NATS and memcached (those whose Debian packages are installed)
+bench: programs ## Build the fastest programs, and measure Star beside CRAQ, Raft, etcd, Redis, NATS and memcached (those whose Debian packages are installed)
 	$(DIST_DIR)/star compare --servers 3,5 --craq-layouts single,nearest,tail,mesh --seconds $(SECONDS) --out bench-report
 
-profile: ## Record the profile for `make dist` again
+profile: ### Record the profile for `make dist` again
 	scripts/need.sh cc
 	packaging/dist.sh profile
 
-sim: ## Run the simulator over SEEDS=0..10000 with MODE=churn and mixed flags on all cores; resumes an interrupted run
+sim: ### Run the simulator over SEEDS=0..10000 with MODE=churn and mixed flags on all cores; resumes an interrupted run
 	$(CARGO) build --release --package star-sim --bin sim
 	$(TARGET)/sim --seeds $(SEEDS) --mode $(MODE) --mixed --resume $(TARGET)/sim-$(MODE).json
 
-chaos: ## Inject faults under load for MINUTES=5 on each control plane; check that no write is lost and no read is stale
+chaos: ### Inject faults under load for MINUTES=5 on each control plane; check that no write is lost and no read is stale
 	scripts/need.sh redis-server
 	$(CARGO) build --release
 	for control in embedded redis; do \
@@ -139,7 +142,7 @@ chaos: ## Inject faults under load for MINUTES=5 on each control plane; check th
 		$(TARGET)/star chaos --seconds $$(($(MINUTES) * 60)) --control $$control || exit 1; \
 	done
 
-damage: ## Damage the files of real servers in every way of the damage matrix; CELLS=3/snapshot or ONE_IN=20 runs a part, COLD_KEYS=1 has keys on disk
+damage: ### Damage the files of real servers in every way of the damage matrix; CELLS=3/snapshot or ONE_IN=20 runs a part, COLD_KEYS=1 has keys on disk
 	scripts/need.sh cc
 	scripts/cargo-tool.sh cargo-nextest
 	$(CARGO) build --release
@@ -148,18 +151,18 @@ damage: ## Damage the files of real servers in every way of the damage matrix; C
 		PATH="$(abspath $(BUILD))/tools/bin:$$PATH" \
 		cargo-nextest nextest run --workspace --test integration --run-ignored only --no-capture every_cell_of_the_matrix
 
-fuzz: ## Fuzz each decoder for FUZZ_SECONDS=30; TARGETS="json journal" runs only those
+fuzz: ### Fuzz each decoder for FUZZ_SECONDS=30; TARGETS="json journal" runs only those
 	scripts/need.sh cc c++
 	fuzz/run.sh $(FUZZ_SECONDS) $(TARGETS)
 
-measure-upgrade: ## Upgrade three servers of the program OLD with OBJECTS=1000000 by a full stop, and print the pause of a client
+measure-upgrade: ### Upgrade three servers of the program OLD with OBJECTS=1000000 by a full stop, and print the pause of a client
 	@[ -n "$(OLD)" ] || { echo "error: name the program to upgrade from: make measure-upgrade OLD=/usr/bin/star" >&2; exit 2; }
 	scripts/need.sh cc
 	$(CARGO) build --release
 	scripts/python.sh install
 	$(BUILD)/python-test/environment/bin/python lab/bench/measure-upgrade.py "$(OLD)" $(TARGET)/star --objects $(OBJECTS)
 
-sanitize: ## Run the tests of the mapped store under the address sanitizer
+sanitize: ### Run the tests of the mapped store under the address sanitizer
 	scripts/sanitize.sh address
 
 clean: ## Stop the services, and delete the build output. The objects in .star stay
