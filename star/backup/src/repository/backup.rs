@@ -19,6 +19,7 @@ use tokio::runtime::Handle;
 use self::{cluster::Cluster, copier::Copier, known::Known, session::Session};
 use super::{
     Repository, RepositoryError, Result, RunId,
+    error::unless_removed,
     format::{Header, RunRecord, StarHistory, Totals},
     manifest_writer::ManifestWriter,
     names::RunFile,
@@ -191,11 +192,7 @@ impl Repository {
     fn choose_parent(&self, listing: &Listing, header: &Header) -> Result<Option<RunRecord>> {
         let mut fallback = None;
         for (id, _) in listing.iter().rev().filter(|(_, files)| files.has_ended() && !files.is_cancelled()) {
-            let record = match self.read_record(*id) {
-                Ok(Some(record)) => record,
-                Ok(None) | Err(RepositoryError::Removed(_)) => continue,
-                Err(error) => return Err(error),
-            };
+            let Some(record) = unless_removed(self.read_record(*id))?.flatten() else { continue };
             let Header { cluster, prefix, .. } = &record.header;
             if *prefix == header.prefix && *cluster == header.cluster && record.totals.has_matches {
                 return Ok(Some(record));
@@ -218,10 +215,8 @@ impl Repository {
         for (pack, tag, stamp) in &parent.packs {
             let changed = inventory.files_of(*pack).iter().find(|file| file.name.tag == *tag && file.stamp != *stamp);
             if let Some(name) = changed.map(|file| file.name).filter(|_| inventory.is_intact(*pack)) {
-                match packs.scan(name, |_, _| {}) {
-                    Ok(true) | Err(RepositoryError::Removed(_)) => {}
-                    Ok(false) => _ = inventory.report(self, [*pack])?,
-                    Err(error) => return Err(error),
+                if unless_removed(packs.scan(name, |_, _| {}))? == Some(false) {
+                    inventory.report(self, [*pack])?;
                 }
                 session.tick()?;
             }

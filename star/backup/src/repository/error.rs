@@ -82,3 +82,11 @@ pub enum RepositoryError {
     #[error(transparent)]
     Cluster(#[from] ClientError),
 }
+
+/// Turns the loss of a race with a prune into `None`.
+pub(super) fn unless_removed<T>(result: Result<T, RepositoryError>) -> Result<Option<T>, RepositoryError> {
+    match result {
+        Err(RepositoryError::Removed(_)) => Ok(None),
+        result => result.map(Some),
+    }
+}

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{Repository, RepositoryError, Result, RunId, packs::Inventory, runs::Listing};
+use super::{Repository, Result, RunId, error::unless_removed, packs::Inventory, runs::Listing};
 
 /// Returns those of `writers` whose packs are all needed by listed runs. That is all that such a prune left of a run.
 pub(super) fn pruned_without_tombstones(
@@ -13,10 +13,8 @@ pub(super) fn pruned_without_tombstones(
 ) -> Result<BTreeSet<RunId>> {
     let mut unneeded: BTreeSet<_> = inventory.files.iter().map(|file| file.name.id).collect();
     for (id, _) in listing.iter().filter(|(_, files)| files.has_ended()) {
-        match repository.read_record(*id) {
-            Ok(Some(record)) => record.packs.iter().for_each(|(pack, ..)| _ = unneeded.remove(pack)),
-            Ok(None) | Err(RepositoryError::Removed(_)) => {}
-            Err(error) => return Err(error),
+        if let Some(record) = unless_removed(repository.read_record(*id))?.flatten() {
+            record.packs.iter().for_each(|(pack, ..)| _ = unneeded.remove(pack));
         }
     }
     Ok(writers - &unneeded.iter().map(|pack| pack.run).collect())

@@ -6,6 +6,7 @@ use bytes::Bytes;
 
 use super::{
     Repository, RepositoryError, Result, RunId,
+    error::unless_removed,
     live_blobs::{BlobSet, LiveBlobs},
     names::PackName,
     pack::PackBuilder,
@@ -25,14 +26,6 @@ pub(super) struct Reclaimer<'a> {
     /// The runs whose packs stay whole.
     pub(super) resumable: &'a BTreeSet<RunId>,
     pub(super) is_dry_run: bool,
-}
-
-/// Turns the loss of a race with another prune into `None`.
-fn unless_removed<T>(result: Result<T>) -> Result<Option<T>> {
-    match result {
-        Err(RepositoryError::Removed(_)) => Ok(None),
-        result => result.map(Some),
-    }
 }
 
 impl Reclaimer<'_> {

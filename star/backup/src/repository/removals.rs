@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 
 use super::{
-    Repository, RepositoryError, Result, RunId,
+    Repository, Result, RunId,
+    error::unless_removed,
     format::Segment,
     migrate,
     names::{FINISHED, HAS_TOMBSTONES},
@@ -40,11 +41,7 @@ impl Repository {
     /// Returns whether a later run shares blobs with `run` that only its record can have named. A checkpoint names only values.
     fn was_parent(&self, run: RunId, listing: &Listing) -> Result<bool> {
         for (later, _) in listing.range(run..).filter(|(_, files)| files.has_ended()) {
-            let record = match self.read_record(*later) {
-                Ok(Some(record)) => record,
-                Ok(None) | Err(RepositoryError::Removed(_)) => continue,
-                Err(error) => return Err(error),
-            };
+            let Some(record) = unless_removed(self.read_record(*later))?.flatten() else { continue };
             if record.segments.iter().flat_map(Segment::blobs).any(|blob| blob.pack.run == run)
                 || !listing[&run].has_checkpoint() && record.packs.iter().any(|(pack, ..)| pack.run == run)
             {

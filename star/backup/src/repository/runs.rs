@@ -9,6 +9,7 @@ use star_core::Clock;
 use super::{
     Repository, RepositoryError, Result, RunId,
     cipher::PLAIN_BYTES_MAX,
+    error::unless_removed,
     format::{Header, RunRecord, decode, encode},
     names::{FINISHED, RUNS, RunFile},
     packs::Inventory,
@@ -228,10 +229,7 @@ impl Repository {
     ) -> Result<Vec<Run>> {
         let mut runs = Vec::new();
         for (id, files) in listing.iter().filter(|(_, files)| files.has_ended() || files.is_resumable()) {
-            match self.describe_run(*id, files, inventory, abandoned_after) {
-                Err(RepositoryError::Removed(_)) => {}
-                run => runs.push(run?),
-            }
+            runs.extend(unless_removed(self.describe_run(*id, files, inventory, abandoned_after))?);
         }
         Ok(runs)
     }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
     Repository, RepositoryError, Result, RunId,
+    error::unless_removed,
     format::{Blob, Content, PackId, RunRecord},
     key_files::KeyFiles,
     live_blobs::{BlobSet, LiveBlobs},
@@ -86,10 +87,8 @@ impl Repository {
             live.packs.entry(file.name.id).or_default();
         }
         for id in listing.keys() {
-            match self.read_record(*id) {
-                Ok(Some(record)) => live.add_run(&record, &packs)?,
-                Ok(None) | Err(RepositoryError::Removed(_)) => {}
-                Err(error) => return Err(error),
+            if let Some(record) = unless_removed(self.read_record(*id))?.flatten() {
+                live.add_run(&record, &packs)?;
             }
         }
         let unfinished = resumable.into_iter().filter(|_| options.run.is_none()).collect();

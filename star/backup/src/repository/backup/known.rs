@@ -7,6 +7,7 @@ use star_core::{KeyRef, object::ObjectInfo, planted::is_planted};
 use super::{BackupEvent, session::Session};
 use crate::repository::{
     Repository, RepositoryError, Result, RunId,
+    error::unless_removed,
     format::{Blob, ChunkPlace, Content, Entry, Extent, Header, List, Note, RunRecord, decode, encode},
     names::RunFile,
     packs::{Inventory, Packs},
@@ -113,10 +114,7 @@ impl Known<'_> {
             }
         }
         for id in listing.iter().filter(|(_, files)| files.is_resumable()).map(|(id, _)| *id) {
-            match self.load_interrupted(repository, listing, id, session) {
-                Ok(()) | Err(RepositoryError::Removed(_)) => {}
-                Err(error) => return Err(error),
-            }
+            unless_removed(self.load_interrupted(repository, listing, id, session))?;
         }
         Ok(())
     }
