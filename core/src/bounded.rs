@@ -10,5 +10,5 @@ pub mod toml;
 
 pub use self::{
     collections::{list, map},
-    read::{SMALL_FILE_BYTES_MAX, read, read_file, read_line, read_text},
+    read::{SMALL_FILE_BYTES_MAX, read, read_file, read_line, read_pem, read_text},
 };

@@ -1,6 +1,6 @@
 //! Decodes the text files that editors and shells write.
 //!
-//! A file is in UTF-8, unless its byte order mark says UTF-16. Nothing is guessed, and no character is replaced.
+//! A file is in UTF-8, unless its byte order mark says UTF-16. Nothing is guessed.
 
 use std::{borrow::Cow, io};
 
@@ -40,9 +40,21 @@ pub fn decode(bytes: &[u8]) -> Result<String, NotText> {
     if text.contains('\0') { Err(NotText::at_first('\0', &text)) } else { Ok(text.replace("\r\n", "\n")) }
 }
 
+/// Returns the text of a file in PEM. Tools write names in any encoding around its blocks, so invalid bytes are replaced.
+pub fn decode_pem(bytes: &[u8]) -> Cow<'_, str> {
+    encoding_rs::UTF_8.decode(bytes).0
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_comment_in_latin_1_leaves_the_blocks_of_pem_intact() {
+        let block = "\n-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n";
+        let bytes = [b"friendlyName: M\xfcller", block.as_bytes()].concat();
+        assert!(decode_pem(&bytes).ends_with(block));
+    }
 
     #[test]
     fn files_as_users_save_them_give_the_same_text() {

@@ -48,6 +48,11 @@ pub fn read_text(path: &Path) -> io::Result<String> {
     Ok(text::decode(&read_file(path, SMALL_FILE_BYTES_MAX)?)?)
 }
 
+/// Reads a file as [`text::decode_pem`] does, or fails if it exceeds [`SMALL_FILE_BYTES_MAX`].
+pub fn read_pem(path: &Path) -> io::Result<String> {
+    Ok(text::decode_pem(&read_file(path, SMALL_FILE_BYTES_MAX)?).into_owned())
+}
+
 /// Reads a line in UTF-8 without a byte order mark and its line break, or fails if it exceeds 96 MiB. Returns `None` at the end.
 pub fn read_line(source: &mut impl BufRead) -> io::Result<Option<String>> {
     let mut line = Vec::new();

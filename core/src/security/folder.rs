@@ -1,7 +1,6 @@
 //! The key folder: the files that make a machine a server or an administrator of a cluster.
 
 use std::{
-    fmt,
     fs::{self, DirBuilder, File, OpenOptions, Permissions},
     io,
     os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, fchown},
@@ -143,9 +142,8 @@ impl KeyFolder {
         tls::server_name(server_name)?;
         let mut files = vec![(SERVER_NAME, format!("{server_name}\n"))];
         if let Some(pem) = own_ca {
-            let unusable = |why: &dyn fmt::Display| KeyError(format!("cannot use the CA's file: {why}"));
-            let pem = crate::text::decode(pem).map_err(|why| unusable(&why))?;
-            let authorities = tls::parse_certificates(pem.as_bytes()).map_err(|why| unusable(&why))?;
+            let authorities = tls::parse_certificates(crate::text::decode_pem(pem).as_bytes())
+                .map_err(|why| KeyError(format!("cannot use the CA's file: {why}")))?;
             tls::roots(&authorities)?;
             files.push((CA_CERTIFICATE, authorities.iter().map(|der| to_pem(der)).collect()));
         } else {
@@ -275,7 +273,7 @@ impl KeyFolder {
 
     fn text(&self, name: &str) -> Result<String, KeyError> {
         let path = self.0.join(name);
-        crate::bounded::read_text(&path).map_err(|error| KeyError::io("read", &path, &error))
+        crate::bounded::read_pem(&path).map_err(|error| KeyError::io("read", &path, &error))
     }
 
     fn write(&self, name: &str, text: &str) -> Result<(), KeyError> {

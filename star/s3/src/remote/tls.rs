@@ -32,7 +32,7 @@ pub(super) fn connector(ca_file: Option<&Path>) -> Result<TlsConnector, RequestE
 
 fn read(path: &Path) -> Result<Vec<CertificateDer<'static>>, RequestError> {
     let failed = |reason: String| RequestError::Certificates { path: path.to_owned(), reason };
-    let text = bounded::read_text(path).map_err(|error| failed(error.to_string()))?;
+    let text = bounded::read_pem(path).map_err(|error| failed(error.to_string()))?;
     let found = CertificateDer::pem_slice_iter(text.as_bytes()).collect::<Result<Vec<_>, _>>();
     let found = found.map_err(|error| failed(error.to_string()))?;
     if found.is_empty() { Err(failed("it has none in PEM".to_owned())) } else { Ok(found) }

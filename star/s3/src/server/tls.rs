@@ -65,7 +65,7 @@ pub(super) enum CertificateError {
 }
 
 fn read((chain, key): &(PathBuf, PathBuf)) -> Result<Contents, CertificateError> {
-    let text = |path: &Path| match bounded::read_text(path) {
+    let text = |path: &Path| match bounded::read_pem(path) {
         Ok(pem) => Ok(pem.into_bytes()),
         Err(error) => Err(CertificateError::Unreadable { path: path.to_owned(), cause: error.to_string() }),
     };

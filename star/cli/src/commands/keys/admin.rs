@@ -284,7 +284,7 @@ pub(super) fn security(server: &ServerLine) -> Option<&SecurityStatus> {
 }
 
 /// Reads a small file; `-` is stdin.
-pub(super) fn read_small(path: &Path) -> Result<Vec<u8>, CliError> {
+pub(crate) fn read_small(path: &Path) -> Result<Vec<u8>, CliError> {
     let source = if path == Path::new("-") { Path::new("/dev/stdin") } else { path };
     bounded::read_file(source, SMALL_FILE_BYTES_MAX)
         .map_err(|error| CliError::usage(format!("cannot read {}: {error}", path.display())))

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use star::StarClient;
 use star_control::{ServerRecord, key_index};
-use star_core::{bounded, config::Config, security::Secret};
+use star_core::{bounded, config::Config, security::Secret, text};
 
 use super::{
     FOLDER_FILES, FORMAT, Keys, Server, Site,
@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     args::GlobalArgs,
-    commands::{keys::admin::read_text, s3::SingleSite},
+    commands::{keys::admin::read_small, s3::SingleSite},
     error::CliError,
     output, settings,
 };
@@ -94,7 +94,7 @@ async fn read_keys(global: &GlobalArgs, config: &Config, survey: &Survey) -> Res
     for name in FOLDER_FILES {
         let path = admin.folder.path().join(name);
         if path.exists() {
-            folder.insert(name.to_owned(), Secret::new(read_text(&path)?));
+            folder.insert(name.to_owned(), Secret::new(text::decode_pem(&read_small(&path)?)));
         }
     }
     Ok(Keys { folder, export })

@@ -8,7 +8,7 @@ use std::{
 use serde_json::json;
 use star_core::config::FILE_NAME;
 use star_core::security::Secret;
-use star_core::text::decode;
+use star_core::text::decode_pem;
 
 use super::{FOLDER_FILES, LIMITS, STARS, Site, config_file};
 use crate::{
@@ -38,7 +38,7 @@ pub(crate) fn write_files(
     let mut files = contents(&site)?;
     files.iter_mut().for_each(|(path, _)| *path = directory.join(&*path));
     let exists = |path: &Path| path.symlink_metadata().is_ok();
-    let is_same = |bytes: &[u8], text: &str| decode(bytes).is_ok_and(|found| decode(text.as_bytes()) == Ok(found));
+    let is_same = |bytes: &[u8], text: &str| decode_pem(bytes).lines().eq(text.lines());
     let has = |path: &Path, text: &str| path.is_file() && fs::read(path).is_ok_and(|bytes| is_same(&bytes, text));
     if let Some((path, _)) = files.iter().find(|(path, text)| exists(path) && !has(path, text)) {
         return Err(CliError::new(format!("{} exists, and is unreadable or has other content", path.display()))
