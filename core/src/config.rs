@@ -14,7 +14,6 @@ mod level;
 mod paths;
 mod sections;
 mod security;
-mod stars;
 mod text;
 pub mod units;
 mod warnings;
@@ -22,6 +21,7 @@ mod warnings;
 use std::{
     collections::BTreeMap,
     path::{Path, PathBuf},
+    time::Duration,
 };
 
 pub use admin::AdminConfig;
@@ -33,18 +33,24 @@ pub use paths::Located;
 use paths::Surroundings;
 pub use sections::{
     Backend, ClientConfig, ClusterConfig, ControlConfig, FaultsConfig, GroupAccess, LimitsConfig, LogConfig, LogFormat,
-    ReaderIo, ReplicationConfig, ServerConfig, ServiceConfig, StoreConfig, TritonConfig,
+    ReaderIo, ReplicationConfig, ServerConfig, ServiceConfig, StarsSetting, StoreConfig, TritonConfig,
 };
+use security::FOLDER_NAME;
 use serde::{Deserialize, Serialize};
-pub use stars::StarsSetting;
 
-use crate::security::KEY_FILE_VARIABLE;
+use crate::{
+    network::ClientOptions,
+    security::{Credentials, KEY_FILE_VARIABLE, KeyError, KeyFolder, Trust},
+};
 
 /// The name of the configuration's file.
 pub const FILE_NAME: &str = "config.toml";
 
 /// How environment variables that set a key begin: `STAR_SECTION__KEY`.
 pub const ENV_PREFIX: &str = "STAR_";
+
+/// The value of `keys_directory` for no folder at all.
+const NO_FOLDER: &str = "/dev/null";
 
 /// All that can be configured, section by section.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -188,19 +194,123 @@ impl Config {
         let mut config = layers.config()?;
         let error = |(key, reason): check::Fault| layers.error(key, reason);
         let mut warnings = home::expand_settings(&mut config, path, &variables, &layers).map_err(error)?;
-        if let Err((key, reason)) = config.check() {
+        if let Err((key, reason)) = check::check(&config) {
             // The shortest part of the list that has this fault ends with the server at fault.
             let servers = &config.cluster.servers;
             let is_at_fault = |last: &usize| check::check_servers(&servers[..=*last]).err().as_ref() == Some(&reason);
             let element = (0..servers.len()).find(is_at_fault);
             return Err(layers.error_in(key, element, reason));
         }
-        warnings.extend(config.warnings());
+        warnings.extend(warnings::warnings(&config));
         Ok((config, layers, warnings))
     }
 
     /// Checks what no key can say by itself: that the values are in range and go together.
     pub fn validate(&self) -> Result<(), ConfigError> {
-        self.check().map_err(|(key, reason)| Layers::default().error(key, reason))
+        check::check(self).map_err(|(key, reason)| Layers::default().error(key, reason))
+    }
+
+    /// Where the parts of the embedded control plane are, those of each cluster in a directory of its own.
+    pub fn control_directory(&self) -> PathBuf {
+        self.or_in_service_directory(&self.control.directory, "control")
+    }
+
+    /// Where the journals are, those of each cluster in a directory of its own.
+    pub fn journal_directory(&self) -> PathBuf {
+        self.or_in_service_directory(&self.journal.directory, "journal")
+    }
+
+    /// Returns the path of a setting, or `name` in the directory of `[service]` if it is empty.
+    fn or_in_service_directory(&self, setting: &Path, name: &str) -> PathBuf {
+        if setting.as_os_str().is_empty() { self.service.directory.join(name) } else { setting.to_owned() }
+    }
+
+    /// How clients of this cluster connect.
+    pub fn client_options(&self) -> ClientOptions {
+        ClientOptions {
+            pool_size: self.client.pool_size,
+            connect_timeout: Duration::from_millis(self.client.connect_timeout_ms),
+            request_timeout: Duration::from_millis(self.client.request_timeout_ms),
+            frame_bytes_max: self.limits.frame_bytes_max(),
+            credentials: self.client_credentials(),
+        }
+    }
+
+    /// Returns the key folder, which need not exist: `[cluster] keys_directory`, or `keys` in the directory of `[service]`.
+    ///
+    /// [`Self::locate`] sets an empty `keys_directory` to `keys` beside the configuration's file. [`Self::load`] does if that exists.
+    pub fn key_folder(&self) -> KeyFolder {
+        KeyFolder::new(self.or_in_service_directory(&self.cluster.keys_directory, FOLDER_NAME))
+    }
+
+    /// Returns what clients present: `[client] key_file`, or else [`Self::admin_credentials`].
+    pub fn client_credentials(&self) -> Credentials {
+        let file = &self.client.key_file;
+        if file.as_os_str().is_empty() { self.admin_credentials() } else { Credentials::key_file(file) }
+    }
+
+    /// Returns the credentials of the key folder, which have all rights. They are none while this user cannot read it.
+    pub fn admin_credentials(&self) -> Credentials {
+        let markers = self.control_directory().join(&self.cluster.name);
+        match self.check_key_folder() {
+            Ok(()) => Credentials::folder(self.key_folder(), markers, self.cluster.open),
+            Err(error) => Credentials::missing(error),
+        }
+    }
+
+    /// Fails if `[cluster] keys_directory` names a folder that does not exist, unless the cluster is explicitly open.
+    pub fn check_key_folder(&self) -> Result<(), KeyError> {
+        let path = &self.cluster.keys_directory;
+        let is_named = !self.cluster.has_default_keys_directory && !path.as_os_str().is_empty() && path != NO_FOLDER;
+        if !is_named || self.cluster.open || self.key_folder().exists() {
+            return Ok(());
+        }
+        Err(KeyError(format!(
+            "[cluster] keys_directory names {}, and there is no key folder. Correct the path, or copy the folder there. \
+             For a new cluster, `star keys init` creates it",
+            path.display()
+        )))
+    }
+
+    /// Returns the rule for connections without a key.
+    pub fn trust(&self) -> Trust {
+        Trust::new(self.cluster.open, self.store.group, &self.store.directory.join(&self.cluster.name))
+    }
+
+    /// Returns the configuration without the password in `[control] redis_url`.
+    #[must_use]
+    pub fn without_secrets(mut self) -> Self {
+        let url = &mut self.control.redis_url;
+        let start = url.find("://").map_or(0, |at| at + 3);
+        if let Some(end) = url.rfind('@').filter(|end| *end >= start) {
+            let password = url[start..end].find(':').map_or(start, |colon| start + colon + 1);
+            url.replace_range(password..end, "***");
+        }
+        // The URL of a Unix socket has it in its query.
+        if let Some(start) = ["?pass=", "&pass="].iter().find_map(|name| Some(url.find(name)? + name.len())) {
+            let end = url[start..].find('&').map_or(url.len(), |end| start + end);
+            url.replace_range(start..end, "***");
+        }
+        self
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_form_of_a_password_is_hidden() {
+        for (url, shown) in [
+            ("redis://127.0.0.1:6379/0", "redis://127.0.0.1:6379/0"),
+            ("rediss://user:p@ss:w@host/0", "rediss://user:***@host/0"),
+            ("redis://password@host", "redis://***@host"),
+            ("redis+sentinel://:pw@a,b/main", "redis+sentinel://:***@a,b/main"),
+            ("unix:///run/redis?db=1&pass=pw&user=u", "unix:///run/redis?db=1&pass=***&user=u"),
+        ] {
+            let mut config = Config::default();
+            config.control.redis_url = url.to_owned();
+            assert_eq!(config.without_secrets().control.redis_url, shown);
+        }
     }
 }

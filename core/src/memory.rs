@@ -32,6 +32,8 @@ static HAS_GATEWAY: AtomicBool = AtomicBool::new(false);
 const GATEWAY_BYTES_MAX: u64 = 128 << 20;
 const STORE_BYTES_MIN: u64 = 80 << 20;
 
+static USED_BYTES: [AtomicU64; Consumer::COUNT] = [const { AtomicU64::new(0) }; Consumer::COUNT];
+
 /// A part of the process that takes memory in proportion to its data or its load.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Consumer {
@@ -55,6 +57,15 @@ pub enum Consumer {
 
 impl Consumer {
     const COUNT: usize = Self::Connections as usize + 1;
+
+    fn counter(self) -> &'static AtomicU64 {
+        &USED_BYTES[self as usize]
+    }
+
+    /// Returns the sum of this consumer's gauges and reservations.
+    pub fn used_bytes(self) -> u64 {
+        self.counter().load(Relaxed)
+    }
 }
 
 /// The memory that one process may take.

@@ -156,6 +156,72 @@ impl ServerRecord {
     pub fn machine_name(&self) -> &str {
         if self.machine.is_empty() { &self.name } else { &self.machine }
     }
+
+    /// Returns whether this server is a witness: it votes in the control plane, and holds no star.
+    pub fn is_witness(&self) -> bool {
+        self.witness
+    }
+
+    /// Returns whether the planner keeps this server out of its views, because it delays writes.
+    pub fn is_demoted(&self) -> bool {
+        self.demoted
+    }
+
+    /// Returns what it reports as broken.
+    pub fn impairments(&self) -> impl Iterator<Item = Impairment> {
+        (self.unreachable.iter().copied().map(Impairment::Link))
+            .chain(self.disk_trouble.then_some(Impairment::Disk))
+            .chain(self.slow_peers.iter().map(|peer| Impairment::Peer(*peer, Symptom::Slow)))
+            .chain(self.overdue_peers.iter().map(|peer| Impairment::Peer(*peer, Symptom::Overdue)))
+            .chain(self.flapping_peers.iter().map(|peer| Impairment::Peer(*peer, Symptom::Flapping)))
+            .chain(self.forbids_demotions.then_some(Impairment::DemotionOff))
+    }
+
+    /// Returns the most specific symptom that it reports about another server.
+    pub fn symptom_of(&self, other: ServerId) -> Option<Symptom> {
+        let symptoms = [Symptom::Flapping, Symptom::Overdue, Symptom::Slow];
+        symptoms.into_iter().find(|symptom| self.reports(Impairment::Peer(other, *symptom)))
+    }
+
+    /// Returns whether it reports this as broken.
+    pub fn reports(&self, impairment: Impairment) -> bool {
+        self.impairments().any(|reported| reported == impairment)
+    }
+
+    /// Adds an impairment to those that it reports.
+    pub fn report(&mut self, impairment: Impairment) {
+        match impairment {
+            Impairment::Disk => self.disk_trouble = true,
+            Impairment::Link(other) => _ = self.unreachable.insert(other),
+            Impairment::Peer(other, Symptom::Slow) => _ = self.slow_peers.insert(other),
+            Impairment::Peer(other, Symptom::Overdue) => _ = self.overdue_peers.insert(other),
+            Impairment::Peer(other, Symptom::Flapping) => _ = self.flapping_peers.insert(other),
+            Impairment::DemotionOff => self.forbids_demotions = true,
+        }
+    }
+
+    /// Replaces all that it reports as broken.
+    pub fn set_impairments(&mut self, impairments: impl IntoIterator<Item = Impairment>) {
+        self.unreachable.clear();
+        self.slow_peers.clear();
+        self.overdue_peers.clear();
+        self.flapping_peers.clear();
+        self.disk_trouble = false;
+        self.forbids_demotions = false;
+        for impairment in impairments {
+            self.report(impairment);
+        }
+    }
+
+    /// Returns whether it is demoted, or reports anything as broken.
+    pub fn is_impaired(&self) -> bool {
+        self.demoted || self.impairments().next().is_some()
+    }
+
+    /// Whether a star waits for a journal that this server has started without, for example on a disk that is not mounted.
+    pub fn lacks_journal(&self) -> bool {
+        self.held.values().any(|held| held.incarnation != self.incarnation)
+    }
 }
 
 /// What a living server has of a star that has no members any more. It changes nothing of that before it hears of a later view.
@@ -228,6 +294,14 @@ impl Claim {
     /// Whether this may be about what a star has been since it was founded.
     pub fn may_be_of(&self, view: &View) -> bool {
         self.star == view.star && view.founded > Epoch(0) && (self.founded == view.founded || self.is_of_unknown())
+    }
+
+    /// Whether this copy has every committed write of a last holder's log.
+    pub fn covers(&self, view: &View, end: LogEnd) -> bool {
+        // A star can resume from a joining member, whose log follows a later epoch than the last one that it took over.
+        let is_source = end.epoch < view.history() && self.log.is_some_and(|log| log.epoch == end.epoch);
+        let is_of_history = self.may_be_of(view) && (is_source || self.epoch >= view.history().min(end.epoch));
+        self.whole && is_of_history && self.log.is_some_and(|log| log.covers(end))
     }
 }
 
@@ -348,6 +422,28 @@ impl View {
     /// Whether nobody is on the way in or out.
     pub fn is_settled(&self) -> bool {
         self.joining.is_empty() && self.leaving.is_empty() && self.learners.is_empty()
+    }
+
+    /// The first epoch of the star's present history: since it was created, or last resumed from one server's copy.
+    pub fn history(&self) -> Epoch {
+        self.resumed.map_or(self.founded, |resumed| resumed.epoch)
+    }
+
+    /// The log from which the star resumed without loss, if that is known. A copy that covers it is a prefix of the present history.
+    pub fn resumed_log(&self) -> Option<LogEnd> {
+        (!self.may_lack_writes).then_some(LogEnd::new(self.resumed_order?, self.resumed?.seq, Seq(0)))
+    }
+
+    /// The log that a last holder served, and whether that is exact. The server that a star resumes from serves reads at once, so its
+    /// journal may end before it records the resumption.
+    fn served_by(&self, held: &Held) -> Option<(LogEnd, bool)> {
+        let end = held.end?;
+        let is_earlier =
+            |resumed: &Resumed| end.epoch < resumed.epoch && (end.epoch > Epoch(0) || end.committed <= resumed.seq);
+        let Some(Resumed { seq, .. }) = self.resumed.filter(is_earlier) else { return Some((end, held.is_exact)) };
+        let served =
+            if end.committed < seq { LogEnd::new(self.resumed_order.unwrap_or_default(), seq, Seq(0)) } else { end };
+        Some((served, held.is_exact && !self.may_lack_writes))
     }
 }
 

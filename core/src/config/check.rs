@@ -16,182 +16,174 @@ use crate::{
 /// The key at fault, and what is wrong with it.
 pub(super) type Fault = (&'static str, String);
 
-impl Config {
-    pub(super) fn check(&self) -> Result<(), Fault> {
-        self.check_cluster()?;
-        self.check_limits()?;
-        self.check_replication()?;
-        self.check_store()?;
-        self.check_control()?;
-        self.check_client_and_log()?;
-        self.admin.check()?;
-        self.check_triton()
-    }
+pub(super) fn check(config: &Config) -> Result<(), Fault> {
+    check_cluster(config)?;
+    check_limits(config)?;
+    check_replication(config)?;
+    check_store(config)?;
+    check_control(config)?;
+    check_client_and_log(config)?;
+    config.admin.check()?;
+    check_triton(config)
+}
 
-    fn check_cluster(&self) -> Result<(), Fault> {
-        let cluster = &self.cluster;
-        cluster::check_name(&cluster.name).map_err(|reason| ("cluster.name", reason))?;
-        check_servers(&cluster.servers).map_err(|reason| ("cluster.servers", reason))?;
-        ensure("cluster.servers", cluster.data_server_count() > 0, || {
-            "all servers are witnesses, which hold no objects; list the other servers too".to_owned()
-        })?;
-        ensure("cluster.servers", cluster.witnesses.is_empty() || self.control.backend == Backend::Embedded, || {
-            "a witness votes in the embedded control plane, but control.backend is \"redis\"; remove the witness"
-                .to_owned()
-        })?;
-        let listen = &cluster.listen;
-        ensure("cluster.listen", listen.is_empty() || is_place(listen), || {
-            format!("{listen:?} is neither a host nor host:port, such as 0.0.0.0 or 10.0.0.5:7000")
-        })?;
-        range("cluster.stars", cluster.stars, 1..=1024)?;
-        range("cluster.replicas", cluster.replicas, 0..=64)?;
-        cluster.zones.values().try_for_each(|zone| check_zone("cluster.servers", zone))?;
-        check_zone("server.zone", &self.server.zone)
-    }
+fn check_cluster(config: &Config) -> Result<(), Fault> {
+    let cluster = &config.cluster;
+    cluster::check_name(&cluster.name).map_err(|reason| ("cluster.name", reason))?;
+    check_servers(&cluster.servers).map_err(|reason| ("cluster.servers", reason))?;
+    ensure("cluster.servers", cluster.data_server_count() > 0, || {
+        "all servers are witnesses, which hold no objects; list the other servers too".to_owned()
+    })?;
+    ensure("cluster.servers", cluster.witnesses.is_empty() || config.control.backend == Backend::Embedded, || {
+        "a witness votes in the embedded control plane, but control.backend is \"redis\"; remove the witness".to_owned()
+    })?;
+    let listen = &cluster.listen;
+    ensure("cluster.listen", listen.is_empty() || is_place(listen), || {
+        format!("{listen:?} is neither a host nor host:port, such as 0.0.0.0 or 10.0.0.5:7000")
+    })?;
+    range("cluster.stars", cluster.stars, 1..=1024)?;
+    range("cluster.replicas", cluster.replicas, 0..=64)?;
+    cluster.zones.values().try_for_each(|zone| check_zone("cluster.servers", zone))?;
+    check_zone("server.zone", &config.server.zone)
+}
 
-    fn check_limits(&self) -> Result<(), Fault> {
-        let limits = &self.limits;
-        let memory_bytes = limits.memory_bytes_max;
-        ensure(
-            "limits.memory_bytes_max",
-            memory_bytes == 0 || memory_bytes >= crate::memory::BUDGET_BYTES_MIN,
-            || {
-                format!(
-                    "{memory_bytes} bytes is less than 128 MiB; raise it, or use 0 for the limit of the container or machine"
-                )
-            },
-        )?;
-        range("limits.key_bytes_max", limits.key_bytes_max, 1..=KEY_BYTES_LIMIT as u64)?;
-        // A frame's tail has a 32-bit length; half of that leaves room for a JSON frame, which is longer.
-        range("limits.value_bytes_max", limits.value_bytes_max, 1..=(2 << 30))?;
-        let value = limits.value_bytes_max;
-        for (key, bytes) in
-            [("limits.buffer_bytes_max", limits.buffer_bytes()), ("limits.outbox_bytes_max", limits.outbox_bytes())]
-        {
-            ensure(key, bytes >= value, || format!("{bytes} bytes is less than limits.value_bytes_max ({value})"))?;
-        }
-        ensure("limits.unread_bytes_max", limits.unread_bytes_max == 0 || limits.unread_bytes_max >= value, || {
-            let bytes = limits.unread_bytes_max;
-            format!(
-                "{bytes} bytes is less than limits.value_bytes_max ({value}); raise it, or use 0 for the automatic \
-                 limit"
-            )
-        })?;
-        let frame = limits.frame_bytes_max();
-        ensure("limits.partial_bytes_max", limits.partial_bytes() >= frame, || {
-            format!("{} bytes is less than the longest frame ({frame} bytes)", limits.partial_bytes_max)
-        })?;
-        range("limits.connections_max", limits.connections_max, 1..=1_000_000)?;
-        range("limits.requests_under_way_max", limits.requests_under_way_max, 1..=1_000_000)?;
-        range("limits.partial_age_ms_max", limits.partial_age_ms_max, 100..=3_600_000)?;
-        self.check_threads()?;
-        self.check_writer_ports().map_err(|reason| ("server.writer_port_step", reason))
+fn check_limits(config: &Config) -> Result<(), Fault> {
+    let limits = &config.limits;
+    let memory_bytes = limits.memory_bytes_max;
+    ensure("limits.memory_bytes_max", memory_bytes == 0 || memory_bytes >= crate::memory::BUDGET_BYTES_MIN, || {
+        format!(
+            "{memory_bytes} bytes is less than 128 MiB; raise it, or use 0 for the limit of the container or machine"
+        )
+    })?;
+    range("limits.key_bytes_max", limits.key_bytes_max, 1..=KEY_BYTES_LIMIT as u64)?;
+    // A frame's tail has a 32-bit length; half of that leaves room for a JSON frame, which is longer.
+    range("limits.value_bytes_max", limits.value_bytes_max, 1..=(2 << 30))?;
+    let value = limits.value_bytes_max;
+    for (key, bytes) in
+        [("limits.buffer_bytes_max", limits.buffer_bytes()), ("limits.outbox_bytes_max", limits.outbox_bytes())]
+    {
+        ensure(key, bytes >= value, || format!("{bytes} bytes is less than limits.value_bytes_max ({value})"))?;
     }
+    ensure("limits.unread_bytes_max", limits.unread_bytes_max == 0 || limits.unread_bytes_max >= value, || {
+        let bytes = limits.unread_bytes_max;
+        format!(
+            "{bytes} bytes is less than limits.value_bytes_max ({value}); raise it, or use 0 for the automatic \
+             limit"
+        )
+    })?;
+    let frame = limits.frame_bytes_max();
+    ensure("limits.partial_bytes_max", limits.partial_bytes() >= frame, || {
+        format!("{} bytes is less than the longest frame ({frame} bytes)", limits.partial_bytes_max)
+    })?;
+    range("limits.connections_max", limits.connections_max, 1..=1_000_000)?;
+    range("limits.requests_under_way_max", limits.requests_under_way_max, 1..=1_000_000)?;
+    range("limits.partial_age_ms_max", limits.partial_age_ms_max, 100..=3_600_000)?;
+    check_threads(config)?;
+    check_writer_ports(config).map_err(|reason| ("server.writer_port_step", reason))
+}
 
-    fn check_writer_ports(&self) -> Result<(), String> {
-        let step = self.server.writer_port_step;
-        let threads = if step == 0 { 1 } else { self.server.writers };
-        let mut taken = BTreeMap::new();
-        for number in 0..threads {
-            for server in &self.cluster.servers {
-                let name =
-                    if number == 0 { server.name.clone() } else { cluster::write_thread_name(&server.name, number) };
-                let port = cluster::write_thread_port(&server.addr, number, step)
-                    .ok_or_else(|| format!("{name} would need a port above 65535; use a smaller step"))?;
-                if let Some(other) = taken.insert((split(&server.addr).0, port), name.clone()).filter(|_| number > 0) {
-                    return Err(format!("{name} and {other} would share port {port}; use another step, such as 100"));
-                }
+fn check_writer_ports(config: &Config) -> Result<(), String> {
+    let step = config.server.writer_port_step;
+    let threads = if step == 0 { 1 } else { config.server.writers };
+    let mut taken = BTreeMap::new();
+    for number in 0..threads {
+        for server in &config.cluster.servers {
+            let name = if number == 0 { server.name.clone() } else { cluster::write_thread_name(&server.name, number) };
+            let port = cluster::write_thread_port(&server.addr, number, step)
+                .ok_or_else(|| format!("{name} would need a port above 65535; use a smaller step"))?;
+            if let Some(other) = taken.insert((split(&server.addr).0, port), name.clone()).filter(|_| number > 0) {
+                return Err(format!("{name} and {other} would share port {port}; use another step, such as 100"));
             }
         }
-        Ok(())
     }
+    Ok(())
+}
 
-    fn check_threads(&self) -> Result<(), Fault> {
-        range("server.readers", self.server.readers, 0..=256)?;
-        let (writers, cluster) = (self.server.writers, &self.cluster);
-        range("server.writers", writers, 1..=64)?;
-        let servers = cluster.data_server_count();
-        let members = if cluster.replicas == 0 { servers } else { servers.min(cluster.replicas.into()) };
-        let places = usize::from(cluster.stars_of_new_cluster()) * members;
-        ensure("server.writers", writers == 1 || writers * servers <= places, || {
-            format!(
-                "{writers} write threads on each of {servers} servers need one replica each, but there are only \
-                 {places} (cluster.stars times cluster.replicas); raise cluster.stars"
-            )
+fn check_threads(config: &Config) -> Result<(), Fault> {
+    range("server.readers", config.server.readers, 0..=256)?;
+    let (writers, cluster) = (config.server.writers, &config.cluster);
+    range("server.writers", writers, 1..=64)?;
+    let servers = cluster.data_server_count();
+    let members = if cluster.replicas == 0 { servers } else { servers.min(cluster.replicas.into()) };
+    let places = usize::from(cluster.stars_of_new_cluster()) * members;
+    ensure("server.writers", writers == 1 || writers * servers <= places, || {
+        format!(
+            "{writers} write threads on each of {servers} servers need one replica each, but there are only \
+             {places} (cluster.stars times cluster.replicas); raise cluster.stars"
+        )
+    })?;
+    let (share, value) = (config.store.capacity_bytes / writers as u64, config.limits.value_bytes_max);
+    ensure("server.writers", writers == 1 || config.store.capacity_bytes == 0 || share >= value, || {
+        format!(
+            "each of {writers} write threads gets {share} bytes of store.capacity_bytes, less than \
+             limits.value_bytes_max ({value})"
+        )
+    })
+}
+
+fn check_replication(config: &Config) -> Result<(), Fault> {
+    let replication = &config.replication;
+    if replication.copy_bytes_per_second > 0 {
+        range("replication.copy_bytes_per_second", replication.copy_bytes_per_second, (64 << 10)..=(1 << 40))?;
+    }
+    range("replication.replace_after_ms", replication.replace_after_ms, 0..=365 * 86_400_000)?;
+    let replicas = if config.cluster.replicas == 0 { 64 } else { config.cluster.replicas };
+    range("replication.min_copies", replication.min_copies, 0..=replicas)?;
+    if let Some(path) = config.journal.data_directories.iter().find(|path| !path.is_absolute()) {
+        return Err(("journal.data_directories", format!("{:?} is not an absolute path", path.display())));
+    }
+    range("replication.sessions_max", replication.sessions_max, 1..=100_000_000)?;
+    range("replication.session_age_ms_max", replication.session_age_ms_max, 1_000..=7 * 86_400_000)
+}
+
+fn check_store(config: &Config) -> Result<(), Fault> {
+    let (capacity, value) = (config.store.capacity_bytes, config.limits.value_bytes_max);
+    if capacity > 0 {
+        range("store.capacity_bytes", capacity, (1 << 20)..=(1 << 44))?;
+        ensure("store.capacity_bytes", capacity >= value, || {
+            format!("{capacity} bytes is less than limits.value_bytes_max ({value})")
         })?;
-        let (share, value) = (self.store.capacity_bytes / writers as u64, self.limits.value_bytes_max);
-        ensure("server.writers", writers == 1 || self.store.capacity_bytes == 0 || share >= value, || {
-            format!(
-                "each of {writers} write threads gets {share} bytes of store.capacity_bytes, less than \
-                 limits.value_bytes_max ({value})"
-            )
-        })
     }
+    ensure("store.directory", !config.store.directory.as_os_str().is_empty(), || "must not be empty".to_owned())
+}
 
-    fn check_replication(&self) -> Result<(), Fault> {
-        let replication = &self.replication;
-        if replication.copy_bytes_per_second > 0 {
-            range("replication.copy_bytes_per_second", replication.copy_bytes_per_second, (64 << 10)..=(1 << 40))?;
-        }
-        range("replication.replace_after_ms", replication.replace_after_ms, 0..=365 * 86_400_000)?;
-        let replicas = if self.cluster.replicas == 0 { 64 } else { self.cluster.replicas };
-        range("replication.min_copies", replication.min_copies, 0..=replicas)?;
-        if let Some(path) = self.journal.data_directories.iter().find(|path| !path.is_absolute()) {
-            return Err(("journal.data_directories", format!("{:?} is not an absolute path", path.display())));
-        }
-        range("replication.sessions_max", replication.sessions_max, 1..=100_000_000)?;
-        range("replication.session_age_ms_max", replication.session_age_ms_max, 1_000..=7 * 86_400_000)
-    }
+fn check_control(config: &Config) -> Result<(), Fault> {
+    crate::security::KeyFile::check_path(&config.client.key_file)
+        .map_err(|why| ("client.key_file", why.to_string()))?;
+    let control = &config.control;
+    range("control.bootstrap_wait_ms", control.bootstrap_wait_ms, 0..=600_000)?;
+    range("control.lease_ttl_ms", control.lease_ttl_ms, 50..=600_000)?;
+    range("control.lease_drift_margin_ms", control.lease_drift_margin_ms, 2..=control.lease_ttl_ms / 2)
+        .map_err(|(key, why)| (key, format!("{why}, which is half of control.lease_ttl_ms")))?;
+    let url = &control.redis_url;
+    let is_redis = ["redis://", "rediss://", "unix://", "redis+unix://", "redis+sentinel://"]
+        .iter()
+        .any(|scheme| url.starts_with(scheme));
+    ensure("control.redis_url", control.backend != Backend::Redis || is_redis, || {
+        format!("{:?} does not begin with redis://, such as redis://127.0.0.1:6379/0", without_login(url))
+    })
+}
 
-    fn check_store(&self) -> Result<(), Fault> {
-        let (capacity, value) = (self.store.capacity_bytes, self.limits.value_bytes_max);
-        if capacity > 0 {
-            range("store.capacity_bytes", capacity, (1 << 20)..=(1 << 44))?;
-            ensure("store.capacity_bytes", capacity >= value, || {
-                format!("{capacity} bytes is less than limits.value_bytes_max ({value})")
-            })?;
-        }
-        ensure("store.directory", !self.store.directory.as_os_str().is_empty(), || "must not be empty".to_owned())
-    }
+fn check_client_and_log(config: &Config) -> Result<(), Fault> {
+    range("client.pool_size", config.client.pool_size, 1..=1024)?;
+    range("client.connect_timeout_ms", config.client.connect_timeout_ms, 1..=3_600_000)?;
+    range("client.request_timeout_ms", config.client.request_timeout_ms, 1..=3_600_000)?;
+    config.log.filter("").map_err(|reason| ("log.level", reason))?;
+    ensure("service.directory", !config.service.directory.as_os_str().is_empty(), || "must not be empty".to_owned())
+}
 
-    fn check_control(&self) -> Result<(), Fault> {
-        crate::security::KeyFile::check_path(&self.client.key_file)
-            .map_err(|why| ("client.key_file", why.to_string()))?;
-        let control = &self.control;
-        range("control.bootstrap_wait_ms", control.bootstrap_wait_ms, 0..=600_000)?;
-        range("control.lease_ttl_ms", control.lease_ttl_ms, 50..=600_000)?;
-        range("control.lease_drift_margin_ms", control.lease_drift_margin_ms, 2..=control.lease_ttl_ms / 2)
-            .map_err(|(key, why)| (key, format!("{why}, which is half of control.lease_ttl_ms")))?;
-        let url = &control.redis_url;
-        let is_redis = ["redis://", "rediss://", "unix://", "redis+unix://", "redis+sentinel://"]
-            .iter()
-            .any(|scheme| url.starts_with(scheme));
-        ensure("control.redis_url", control.backend != Backend::Redis || is_redis, || {
-            format!("{:?} does not begin with redis://, such as redis://127.0.0.1:6379/0", without_login(url))
-        })
-    }
-
-    fn check_client_and_log(&self) -> Result<(), Fault> {
-        range("client.pool_size", self.client.pool_size, 1..=1024)?;
-        range("client.connect_timeout_ms", self.client.connect_timeout_ms, 1..=3_600_000)?;
-        range("client.request_timeout_ms", self.client.request_timeout_ms, 1..=3_600_000)?;
-        self.log.filter("").map_err(|reason| ("log.level", reason))?;
-        ensure("service.directory", !self.service.directory.as_os_str().is_empty(), || "must not be empty".to_owned())
-    }
-
-    fn check_triton(&self) -> Result<(), Fault> {
-        let triton = &self.triton;
-        cluster::check_addr(&triton.http).map_err(|reason| ("triton.http", reason))?;
-        cluster::check_addr(&triton.grpc).map_err(|reason| ("triton.grpc", reason))?;
-        ensure("triton.grpc", triton.grpc != triton.http, || {
-            format!("{} is also triton.http: each protocol needs a port of its own", triton.grpc)
-        })?;
-        // A relative path would mean another program in every directory.
-        let program = &triton.program;
-        ensure("triton.program", program.starts_with('/') || !program.contains('/'), || {
-            format!("{program:?} is neither an absolute path nor the name of a program in PATH")
-        })
-    }
+fn check_triton(config: &Config) -> Result<(), Fault> {
+    let triton = &config.triton;
+    cluster::check_addr(&triton.http).map_err(|reason| ("triton.http", reason))?;
+    cluster::check_addr(&triton.grpc).map_err(|reason| ("triton.grpc", reason))?;
+    ensure("triton.grpc", triton.grpc != triton.http, || {
+        format!("{} is also triton.http: each protocol needs a port of its own", triton.grpc)
+    })?;
+    // A relative path would mean another program in every directory.
+    let program = &triton.program;
+    ensure("triton.program", program.starts_with('/') || !program.contains('/'), || {
+        format!("{program:?} is neither an absolute path nor the name of a program in PATH")
+    })
 }
 
 /// A URL for people, without user and password: what is before its last @.

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
-use super::{ClusterConfig, StarsSetting, stars::DEFAULT_STARS};
+use super::{ClusterConfig, StarsSetting, sections::DEFAULT_STARS};
 use crate::cluster::ServerInfo;
 
 #[derive(Serialize, Deserialize)]
@@ -94,13 +94,6 @@ impl From<ClusterSection> for ClusterConfig {
             open,
             stars_setting,
         }
-    }
-}
-
-impl ClusterConfig {
-    /// Returns how many of the listed servers may hold stars: all but the witnesses.
-    pub fn data_server_count(&self) -> usize {
-        self.servers.iter().filter(|server| !self.witnesses.contains(&server.name)).count()
     }
 }
 

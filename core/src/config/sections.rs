@@ -2,20 +2,24 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    path::{Path, PathBuf},
+    path::PathBuf,
     time::Duration,
 };
 
 use serde::{Deserialize, Serialize};
 
-use super::{KeyIndexMode, StarsSetting, cluster_section::ClusterSection, stars::DEFAULT_STARS, units};
+use super::{KeyIndexMode, cluster_section::ClusterSection, units};
 pub use crate::store::{GroupAccess, ReaderIo};
 use crate::{
     cluster::ServerInfo,
     memory::{Budget, Consumer},
-    network::ClientOptions,
     server,
 };
+
+/// The stars of a new cluster whose servers all hold everything. More would only divide each batch of writes.
+pub(super) const DEFAULT_STARS: u16 = 8;
+/// The stars of a new cluster that sets `replicas`. They fill equal disks to 90 % or more, for up to 24 servers.
+const SHARDED_STARS: u16 = 64;
 
 /// `[cluster]`: the cluster and its servers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -45,6 +49,36 @@ pub struct ClusterConfig {
     pub open: bool,
     /// Whether `stars` was left unset: see [`Self::fixed_stars`].
     pub stars_setting: StarsSetting,
+}
+
+/// Whether a loaded configuration has left `stars` unset.
+#[derive(Clone, Copy, Debug, Default, Eq)]
+pub struct StarsSetting {
+    pub(super) is_unset: bool,
+}
+
+/// Programs compare configurations by their values: an empty file, and one that lists the defaults, both equal `Config::default()`.
+impl PartialEq for StarsSetting {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl ClusterConfig {
+    /// Returns the number of stars if the configuration, or a program, has set it.
+    pub fn fixed_stars(&self) -> Option<u16> {
+        (!self.stars_setting.is_unset || self.stars != DEFAULT_STARS).then_some(self.stars)
+    }
+
+    /// Returns the number of stars that a new cluster gets.
+    pub fn stars_of_new_cluster(&self) -> u16 {
+        self.fixed_stars().unwrap_or(if self.replicas == 0 { DEFAULT_STARS } else { SHARDED_STARS })
+    }
+
+    /// Returns how many of the listed servers may hold stars: all but the witnesses.
+    pub fn data_server_count(&self) -> usize {
+        self.servers.iter().filter(|server| !self.witnesses.contains(&server.name)).count()
+    }
 }
 
 impl Default for ClusterConfig {
@@ -351,34 +385,6 @@ pub struct ClientConfig {
 impl Default for ClientConfig {
     fn default() -> Self {
         Self { pool_size: 2, connect_timeout_ms: 1_000, request_timeout_ms: 5_000, key_file: PathBuf::new() }
-    }
-}
-
-impl super::Config {
-    /// Where the parts of the embedded control plane are, those of each cluster in a directory of its own.
-    pub fn control_directory(&self) -> PathBuf {
-        self.or_in_service_directory(&self.control.directory, "control")
-    }
-
-    /// Where the journals are, those of each cluster in a directory of its own.
-    pub fn journal_directory(&self) -> PathBuf {
-        self.or_in_service_directory(&self.journal.directory, "journal")
-    }
-
-    /// Returns the path of a setting, or `name` in the directory of `[service]` if it is empty.
-    pub(super) fn or_in_service_directory(&self, setting: &Path, name: &str) -> PathBuf {
-        if setting.as_os_str().is_empty() { self.service.directory.join(name) } else { setting.to_owned() }
-    }
-
-    /// How clients of this cluster connect.
-    pub fn client_options(&self) -> ClientOptions {
-        ClientOptions {
-            pool_size: self.client.pool_size,
-            connect_timeout: Duration::from_millis(self.client.connect_timeout_ms),
-            request_timeout: Duration::from_millis(self.client.request_timeout_ms),
-            frame_bytes_max: self.limits.frame_bytes_max(),
-            credentials: self.client_credentials(),
-        }
     }
 }
 

@@ -1,16 +1,10 @@
 //! Counts the memory of each consumer, for the status and the metrics.
 
-use std::{
-    collections::BTreeMap,
-    fs,
-    sync::atomic::{AtomicU64, Ordering::Relaxed},
-};
+use std::{collections::BTreeMap, fs, sync::atomic::Ordering::Relaxed};
 
 use serde::{Deserialize, Serialize};
 
 use super::{Budget, Consumer, limits::kibibyte_field};
-
-static USED_BYTES: [AtomicU64; Consumer::COUNT] = [const { AtomicU64::new(0) }; Consumer::COUNT];
 
 /// The consumers that count their memory. The replies of a catch-up count as requests while they arrive.
 const COUNTED: [(Consumer, &str); 7] = [
@@ -22,17 +16,6 @@ const COUNTED: [(Consumer, &str); 7] = [
     (Consumer::Transfers, "transfers"),
     (Consumer::Connections, "connections"),
 ];
-
-impl Consumer {
-    pub(super) fn counter(self) -> &'static AtomicU64 {
-        &USED_BYTES[self as usize]
-    }
-
-    /// Returns the sum of this consumer's gauges and reservations.
-    pub fn used_bytes(self) -> u64 {
-        self.counter().load(Relaxed)
-    }
-}
 
 /// One owner's part of a consumer's memory. It counts until it is dropped.
 #[derive(Debug)]

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Encoding, Modified, Object};
+use super::{Encoding, Modified};
 use crate::{
     ids::Version,
     object::{ObjectInfo, Trailer},
@@ -107,18 +107,5 @@ impl<'a> Header<'a> {
             ..ObjectInfo::plain(self.version, self.size(), self.encoding.plain().unwrap_or_default())
         };
         self.trailer.map_or_else(plain, |trailer| trailer.info(self.version))
-    }
-}
-
-impl<'a> Object<'a> {
-    /// Returns its header, without the time of a plain value.
-    pub fn header(&self) -> Header<'a> {
-        Header::new(self.version, self.encoding, self.value.len(), self.value)
-    }
-
-    /// Returns its value without a trailer.
-    pub fn data(&self) -> &'a [u8] {
-        let trailer = self.encoding.trailer(self.value);
-        &self.value[..self.value.len() - trailer.map_or(0, |trailer| trailer.as_bytes().len())]
     }
 }

@@ -2,19 +2,16 @@
 //! disk faults.
 
 mod cold_keys;
-mod journal;
-mod references;
-mod snapshot;
 mod store_impl;
 
 use std::{
     cell::RefCell,
     collections::{BTreeMap, BTreeSet},
+    sync::Arc,
 };
 
-pub use self::snapshot::Snapshot;
-use self::{cold_keys::ColdKeys, references::References};
-use super::{Modified, Place, StoredEncoding, Summary, prelude::*};
+use self::cold_keys::ColdKeys;
+use super::{Commit, Modified, Object, Place, StoredEncoding, Summary, ValueFault, ValueFiles, ValueRef, prelude::*};
 use crate::{
     collections::Map,
     ids::{StarId, Version},
@@ -95,6 +92,32 @@ impl Placed {
 struct Slot {
     object: Option<(u64, Version)>,
     dirty: bool,
+}
+
+/// A star as it was at the end of a turn.
+#[derive(Clone, Debug)]
+pub struct Snapshot {
+    /// The star.
+    pub star: StarId,
+    /// The protocol's encoded state for the star.
+    pub state: Vec<u8>,
+    /// Its objects. A plain value with a time has [a trailer](Trailer::for_plain) here.
+    pub objects: Vec<(Key, StoredEncoding, Version, Vec<u8>)>,
+    /// Whether it answers [`crate::store::Journal::request_snapshot`].
+    pub is_requested: bool,
+}
+
+#[derive(Debug, Default)]
+struct References {
+    files: Option<Arc<dyn ValueFiles>>,
+    /// The places that hold only the trailer of their value.
+    places: Map<u64, ValueRef>,
+}
+
+impl References {
+    fn read(&self, key: &Key, encoding: StoredEncoding, value: &ValueRef) -> Result<Vec<u8>, ValueFault> {
+        self.files.as_ref().ok_or(ValueFault::Damaged)?.read_value(key, encoding, value)
+    }
 }
 
 impl MemoryStore {
@@ -214,5 +237,144 @@ impl MemoryStore {
         if let Some((place, _)) = old {
             self.discard(Place(place));
         }
+    }
+
+    /// Removes and returns the journal batches written so far, with their numbers.
+    pub fn take_written(&mut self) -> Vec<(u64, Vec<u8>)> {
+        std::mem::take(&mut self.written)
+    }
+
+    /// Marks all batches up to `batch` as synced to disk.
+    pub fn now_synced(&mut self, batch: u64) {
+        self.synced = batch;
+    }
+
+    /// Returns whether the server has called [`crate::store::Journal::settle_journal`] since the last call.
+    pub fn take_settled(&mut self) -> bool {
+        std::mem::take(&mut self.is_settled)
+    }
+
+    /// Requests a snapshot of a star at the end of the next turn.
+    pub fn want_snapshot(&mut self, star: StarId) {
+        self.wanted = Some(star);
+    }
+
+    /// Removes and returns the snapshots taken so far.
+    pub fn take_snapshots(&mut self) -> Vec<Snapshot> {
+        std::mem::take(&mut self.snapshots)
+    }
+
+    /// Marks the requested snapshot of a star as written to disk.
+    pub fn finish_requested_snapshot(&mut self, star: StarId) {
+        self.damage.unfinished.remove(&star);
+    }
+
+    /// Takes the latest checkpoint, with the number of its batch.
+    pub fn take_checkpoint(&mut self) -> Option<(u64, Vec<u8>)> {
+        self.damage.checkpoint.take()
+    }
+
+    /// Sets whether the journal's disk is nearly full.
+    pub fn set_disk_full(&mut self, is_full: bool) {
+        self.damage.is_disk_full = is_full;
+    }
+
+    /// Loads the objects of a snapshot. The store must have no objects of that star.
+    pub fn restore(&mut self, snapshot: &Snapshot) {
+        for (key, encoding, version, value) in &snapshot.objects {
+            let (value, encoding, modified) = match Trailer::split_plain(value).filter(|_| encoding.plain().is_none()) {
+                Some((data, encoding, time)) => (data, encoding.into(), Modified::from_bytes(time)),
+                None => (&value[..], *encoding, Modified::NONE),
+            };
+            let place = self.place_value(key, encoding, value).expect("the snapshot fits into the store");
+            self.publish(Commit { modified, ..Commit::new(key, place, *version) });
+        }
+    }
+
+    fn snapshot_objects(&self, star: StarId) -> Vec<(Key, StoredEncoding, Version, Vec<u8>)> {
+        let of_star = self.entries.iter().filter(|(key, _)| key.star(self.stars) == star);
+        let objects = of_star.filter_map(|(key, slot)| {
+            let (place, version) = slot.object?;
+            let Placed { encoding, value, modified } = &self.places[&place];
+            Some(match encoding.plain().filter(|_| *modified != Modified::NONE) {
+                Some(plain) => {
+                    let trailer = Trailer::for_plain(plain, value.len(), *modified);
+                    (key.clone(), StoredEncoding::Extended, version, [&value[..], &trailer].concat())
+                }
+                None => (key.clone(), *encoding, version, value.clone()),
+            })
+        });
+        objects.collect()
+    }
+
+    /// Resolves the references of a journal in these files.
+    #[must_use]
+    pub fn with_value_files(mut self, files: Arc<dyn ValueFiles>) -> Self {
+        self.references.files = Some(files);
+        self
+    }
+
+    /// Reads the value of an object that was published by reference. `None` for other objects, and if the value is unreadable.
+    pub fn read_referenced(&self, key: &Key) -> Option<Vec<u8>> {
+        let place = self.place_of(key)?;
+        self.references.read(key, self.places[&place].encoding, self.references.places.get(&place)?).ok()
+    }
+
+    fn append_to_files(&self, place: u64) -> Option<ValueRef> {
+        let placed @ Placed { encoding, value, .. } = &self.places[&place];
+        let location = self.references.files.as_ref()?.append_value(value)?;
+        let digest = Object { value, encoding: *encoding, version: Version(0) }.digest();
+        Some(ValueRef::new(location, value.len() as u32, digest, placed.trailer().map_or(&[], Trailer::as_bytes)))
+    }
+
+    /// Marks a newly published object as damaged if its place holds a reference.
+    fn mark_if_referenced(&mut self, key: &Key, place: Place, version: Version) {
+        if let Some(ValueRef { value_bytes, digest, .. }) = self.references.places.get(&place.0) {
+            self.damage
+                .values
+                .insert(key.clone(), Summary { version, value_bytes: *value_bytes as usize, digest: *digest });
+        }
+    }
+
+    /// Gives a place all bytes of its value, of which it may hold only the trailer.
+    fn refill(&mut self, place: u64, value: &[u8]) {
+        self.references.places.remove(&place);
+        let placed = self.places.get_mut(&place).expect("an object has a place");
+        self.used_bytes += (value.len() - placed.value.len()) as u64;
+        placed.value = value.to_vec();
+    }
+
+    /// Simulates a [`KeyIndex`](super::KeyIndex) that has all keys.
+    #[must_use]
+    pub fn with_keys_on_disk(mut self) -> Self {
+        self.cold_keys = Some(ColdKeys::default());
+        self
+    }
+
+    /// Sets whether a key that was not fetched reads as absent, so that a missing wait for the index has a visible effect.
+    pub fn hide_cold_keys(&self, is_hidden: bool) {
+        self.cold_keys.iter().for_each(|cold| cold.is_strict.set(is_hidden));
+    }
+
+    /// Makes a star's index unreadable for one key.
+    pub fn damage_key(&mut self, key: &Key, now: Time) {
+        let star = key.star(self.stars);
+        self.cold_keys.iter_mut().for_each(|cold| cold.damaged.push((star, key.as_str().into(), now)));
+    }
+
+    fn is_in_memory(&self, cold: &ColdKeys, key: &Key) -> bool {
+        cold.resident.contains(key)
+            || self.entries.get(key).is_some_and(|slot| slot.dirty)
+            || self.damage.values.contains_key(key)
+    }
+
+    /// Returns whether a key reads as absent, whatever it has.
+    #[inline]
+    fn is_hidden(&self, key: &Key) -> bool {
+        self.cold_keys.as_ref().is_some_and(|cold| {
+            cold.is_strict.get()
+                && !self.is_in_memory(cold, key)
+                && !cold.has_scanned(key.star(self.stars), key.as_str())
+        })
     }
 }

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::{Modified, StoredEncoding};
+use super::{Header, Modified, StoredEncoding};
 use crate::{ids::Version, key::Key};
 
 /// How an object's bytes came in, so that they can go out the same way.
@@ -74,10 +74,21 @@ pub struct Object<'a> {
     pub version: Version,
 }
 
-impl Object<'_> {
+impl<'a> Object<'a> {
     /// A digest of its bytes and of how they came in, the same at every server.
     pub fn digest(&self) -> u64 {
         xxh3_64_with_seed(self.value, self.encoding as u64)
+    }
+
+    /// Returns its header, without the time of a plain value.
+    pub fn header(&self) -> Header<'a> {
+        Header::new(self.version, self.encoding, self.value.len(), self.value)
+    }
+
+    /// Returns its value without a trailer.
+    pub fn data(&self) -> &'a [u8] {
+        let trailer = self.encoding.trailer(self.value);
+        &self.value[..self.value.len() - trailer.map_or(0, |trailer| trailer.as_bytes().len())]
     }
 }
 

@@ -27,69 +27,6 @@ pub enum Impairment {
     DemotionOff,
 }
 
-impl ServerRecord {
-    /// Returns whether this server is a witness: it votes in the control plane, and holds no star.
-    pub fn is_witness(&self) -> bool {
-        self.witness
-    }
-
-    /// Returns whether the planner keeps this server out of its views, because it delays writes.
-    pub fn is_demoted(&self) -> bool {
-        self.demoted
-    }
-
-    /// Returns what it reports as broken.
-    pub fn impairments(&self) -> impl Iterator<Item = Impairment> {
-        (self.unreachable.iter().copied().map(Impairment::Link))
-            .chain(self.disk_trouble.then_some(Impairment::Disk))
-            .chain(self.slow_peers.iter().map(|peer| Impairment::Peer(*peer, Symptom::Slow)))
-            .chain(self.overdue_peers.iter().map(|peer| Impairment::Peer(*peer, Symptom::Overdue)))
-            .chain(self.flapping_peers.iter().map(|peer| Impairment::Peer(*peer, Symptom::Flapping)))
-            .chain(self.forbids_demotions.then_some(Impairment::DemotionOff))
-    }
-
-    /// Returns the most specific symptom that it reports about another server.
-    pub fn symptom_of(&self, other: ServerId) -> Option<Symptom> {
-        let symptoms = [Symptom::Flapping, Symptom::Overdue, Symptom::Slow];
-        symptoms.into_iter().find(|symptom| self.reports(Impairment::Peer(other, *symptom)))
-    }
-
-    /// Returns whether it reports this as broken.
-    pub fn reports(&self, impairment: Impairment) -> bool {
-        self.impairments().any(|reported| reported == impairment)
-    }
-
-    /// Adds an impairment to those that it reports.
-    pub fn report(&mut self, impairment: Impairment) {
-        match impairment {
-            Impairment::Disk => self.disk_trouble = true,
-            Impairment::Link(other) => _ = self.unreachable.insert(other),
-            Impairment::Peer(other, Symptom::Slow) => _ = self.slow_peers.insert(other),
-            Impairment::Peer(other, Symptom::Overdue) => _ = self.overdue_peers.insert(other),
-            Impairment::Peer(other, Symptom::Flapping) => _ = self.flapping_peers.insert(other),
-            Impairment::DemotionOff => self.forbids_demotions = true,
-        }
-    }
-
-    /// Replaces all that it reports as broken.
-    pub fn set_impairments(&mut self, impairments: impl IntoIterator<Item = Impairment>) {
-        self.unreachable.clear();
-        self.slow_peers.clear();
-        self.overdue_peers.clear();
-        self.flapping_peers.clear();
-        self.disk_trouble = false;
-        self.forbids_demotions = false;
-        for impairment in impairments {
-            self.report(impairment);
-        }
-    }
-
-    /// Returns whether it is demoted, or reports anything as broken.
-    pub fn is_impaired(&self) -> bool {
-        self.demoted || self.impairments().next().is_some()
-    }
-}
-
 impl ClusterState {
     /// Returns whether the server with this id is a [witness](ServerRecord::is_witness).
     pub fn is_witness(&self, id: ServerId) -> bool {

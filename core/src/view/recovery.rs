@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Claim, ClusterState, Resumed, ServerRecord, Standing, View};
+use super::{ClusterState, ServerRecord, Standing, View};
 use crate::ids::{Epoch, Incarnation, Seq, StarId};
 
 /// Where one server's log of a star ends.
@@ -137,47 +137,6 @@ pub enum RecoveryGoal {
     },
     /// No last holder knows where the log ended, so no copy can be proven to be complete.
     Unknown,
-}
-
-impl View {
-    /// The first epoch of the star's present history: since it was created, or last resumed from one server's copy.
-    pub fn history(&self) -> Epoch {
-        self.resumed.map_or(self.founded, |resumed| resumed.epoch)
-    }
-
-    /// The log from which the star resumed without loss, if that is known. A copy that covers it is a prefix of the present history.
-    pub fn resumed_log(&self) -> Option<LogEnd> {
-        (!self.may_lack_writes).then_some(LogEnd::new(self.resumed_order?, self.resumed?.seq, Seq(0)))
-    }
-
-    /// The log that a last holder served, and whether that is exact. The server that a star resumes from serves reads at once, so its
-    /// journal may end before it records the resumption.
-    fn served_by(&self, held: &Held) -> Option<(LogEnd, bool)> {
-        let end = held.end?;
-        let is_earlier =
-            |resumed: &Resumed| end.epoch < resumed.epoch && (end.epoch > Epoch(0) || end.committed <= resumed.seq);
-        let Some(Resumed { seq, .. }) = self.resumed.filter(is_earlier) else { return Some((end, held.is_exact)) };
-        let served =
-            if end.committed < seq { LogEnd::new(self.resumed_order.unwrap_or_default(), seq, Seq(0)) } else { end };
-        Some((served, held.is_exact && !self.may_lack_writes))
-    }
-}
-
-impl Claim {
-    /// Whether this copy has every committed write of a last holder's log.
-    pub fn covers(&self, view: &View, end: LogEnd) -> bool {
-        // A star can resume from a joining member, whose log follows a later epoch than the last one that it took over.
-        let is_source = end.epoch < view.history() && self.log.is_some_and(|log| log.epoch == end.epoch);
-        let is_of_history = self.may_be_of(view) && (is_source || self.epoch >= view.history().min(end.epoch));
-        self.whole && is_of_history && self.log.is_some_and(|log| log.covers(end))
-    }
-}
-
-impl ServerRecord {
-    /// Whether a star waits for a journal that this server has started without, for example on a disk that is not mounted.
-    pub fn lacks_journal(&self) -> bool {
-        self.held.values().any(|held| held.incarnation != self.incarnation)
-    }
 }
 
 impl ClusterState {

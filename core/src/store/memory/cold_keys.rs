@@ -21,13 +21,13 @@ const TURNS_KEPT: u64 = 8;
 #[derive(Debug, Default)]
 pub(super) struct ColdKeys {
     /// Whether a key that was not fetched reads as absent. Otherwise the read stands for one that blocks on the disk.
-    is_strict: Cell<bool>,
+    pub(super) is_strict: Cell<bool>,
     turn: u64,
-    resident: BTreeSet<Key>,
+    pub(super) resident: BTreeSet<Key>,
     scans: Vec<KeyScan>,
     requested: RefCell<(BTreeSet<Key>, Vec<KeyScan>)>,
     /// For each damaged star, a key that cannot be read, and since when.
-    damaged: Vec<(StarId, CompactString, Time)>,
+    pub(super) damaged: Vec<(StarId, CompactString, Time)>,
 }
 
 impl ColdKeys {
@@ -54,45 +54,9 @@ impl ColdKeys {
     }
 
     /// Returns whether a scan that was fetched may have visited this key. Any later key counts.
-    fn has_scanned(&self, star: StarId, key: &str) -> bool {
+    pub(super) fn has_scanned(&self, star: StarId, key: &str) -> bool {
         let has_key = |scan: &KeyScan| key.starts_with(scan.prefix.as_str()) && Some(key) >= scan.after.as_deref();
         self.scans.iter().any(|scan| scan.stars.contains(&star) && has_key(scan))
-    }
-}
-
-impl MemoryStore {
-    /// Simulates a [`KeyIndex`] that has all keys.
-    #[must_use]
-    pub fn with_keys_on_disk(mut self) -> Self {
-        self.cold_keys = Some(ColdKeys::default());
-        self
-    }
-
-    /// Sets whether a key that was not fetched reads as absent, so that a missing wait for the index has a visible effect.
-    pub fn hide_cold_keys(&self, is_hidden: bool) {
-        self.cold_keys.iter().for_each(|cold| cold.is_strict.set(is_hidden));
-    }
-
-    /// Makes a star's index unreadable for one key.
-    pub fn damage_key(&mut self, key: &Key, now: Time) {
-        let star = key.star(self.stars);
-        self.cold_keys.iter_mut().for_each(|cold| cold.damaged.push((star, key.as_str().into(), now)));
-    }
-
-    fn is_in_memory(&self, cold: &ColdKeys, key: &Key) -> bool {
-        cold.resident.contains(key)
-            || self.entries.get(key).is_some_and(|slot| slot.dirty)
-            || self.damage.values.contains_key(key)
-    }
-
-    /// Returns whether a key reads as absent, whatever it has.
-    #[inline]
-    pub(super) fn is_hidden(&self, key: &Key) -> bool {
-        self.cold_keys.as_ref().is_some_and(|cold| {
-            cold.is_strict.get()
-                && !self.is_in_memory(cold, key)
-                && !cold.has_scanned(key.star(self.stars), key.as_str())
-        })
     }
 }
 

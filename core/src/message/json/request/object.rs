@@ -21,12 +21,12 @@ pub(super) const TYPES: [&str; 7] = ["PUT", "STAT", "READ", "SCAN", "DELETE_PREF
 pub(super) fn request(kind: &str, fields: &Fields<'_>) -> Result<Request, Failure> {
     let key = || key_field("key", fields.get("key"));
     let request = match kind {
-        "PUT" => return fields.put(),
+        "PUT" => return put(fields),
         "PUT_CHUNK" => {
             let (Encoding::Raw, value) = value_field(fields.get("value"), fields.get("value_b64"))? else {
                 return Err(bad(r#"a chunk needs "value_b64", or a string as "value""#));
             };
-            let run = fields.upload()?;
+            let run = upload(fields)?;
             let index = small_number("index", fields.get("index"))?;
             let request_id = fields.request_id()?;
             return Ok(
@@ -34,12 +34,12 @@ pub(super) fn request(kind: &str, fields: &Fields<'_>) -> Result<Request, Failur
             );
         }
         "HOLD" => {
-            let hold = fields.upload()?;
+            let hold = upload(fields)?;
             let runs = if flag("release", fields.get("release"))? { Vec::new() } else { vec![hold] };
             ObjectRequest::Hold { key: key()?, hold, runs, uses_reserve: false, request_id: fields.request_id()? }
         }
         "STAT" | "READ" => {
-            let part = if kind == "STAT" { ReadPart::Info } else { ReadPart::Bytes(fields.range()?) };
+            let part = if kind == "STAT" { ReadPart::Info } else { ReadPart::Bytes(range(fields)?) };
             let if_version = optional_number("if_version", fields.get("if_version"))?.map(Version);
             ObjectRequest::Read { key: key()?, part, if_version }
         }
@@ -59,59 +59,57 @@ pub(super) fn request(kind: &str, fields: &Fields<'_>) -> Result<Request, Failur
     Ok(request.into())
 }
 
-impl Fields<'_> {
-    fn put(&self) -> Result<Request, Failure> {
-        let mut options = WriteOptions::default();
-        options.attributes.content_type = optional_text("content_type", self.get("content_type"))?.map(String::from);
-        if let Some(raw) = self.get("metadata") {
-            let mut input = serde_json::Deserializer::from_str(raw.get());
-            options.attributes.metadata = bounded::map::<_, { Attributes::ENTRIES_MAX }>(&mut input)
-                .map_err(|_| wrong("metadata", "an object of at most 8 KiB whose values are strings", raw))?;
+fn put(fields: &Fields<'_>) -> Result<Request, Failure> {
+    let mut options = WriteOptions::default();
+    options.attributes.content_type = optional_text("content_type", fields.get("content_type"))?.map(String::from);
+    if let Some(raw) = fields.get("metadata") {
+        let mut input = serde_json::Deserializer::from_str(raw.get());
+        options.attributes.metadata = bounded::map::<_, { Attributes::ENTRIES_MAX }>(&mut input)
+            .map_err(|_| wrong("metadata", "an object of at most 8 KiB whose values are strings", raw))?;
+    }
+    options.expiry = match optional_number("ttl_ms", fields.get("ttl_ms"))? {
+        Some(0) => {
+            return Err(bad(r#"field "ttl_ms" must be 1 or more; leave it out for an object that never expires"#));
         }
-        options.expiry = match optional_number("ttl_ms", self.get("ttl_ms"))? {
-            Some(0) => {
-                return Err(bad(r#"field "ttl_ms" must be 1 or more; leave it out for an object that never expires"#));
-            }
-            ttl => ttl.map_or(Expiry::Never, Expiry::AfterMs),
-        };
-        let (runs, value) = if self.get("upload").is_none() {
-            if self.get("size").or(self.get("chunk_size")).is_some() {
-                return Err(bad(r#"a PUT takes "size" and "chunk_size" only with an "upload""#));
-            }
-            let (encoding, value) = value_field(self.get("value"), self.get("value_b64"))?;
-            options.encoding = encoding;
-            (Vec::new(), value.into_owned().into())
-        } else if self.get("value").is_some() || self.get("value_b64").is_some() {
-            return Err(bad(r#"a PUT takes a value or an "upload", not both"#));
-        } else {
-            let size = required_number("size", self.get("size"))?;
-            let chunk_size = small_number("chunk_size", self.get("chunk_size"))?;
-            (vec![Run::new(self.upload()?, size, chunk_size)], Bytes::new())
-        };
-        let key = key_field("key", self.get("key"))?;
-        let condition = self.condition()?;
-        let request_id = self.request_id()?;
-        Ok(ObjectRequest::Put { key, options, runs, condition, request_id }.with_value(value))
-    }
-
-    fn range(&self) -> Result<ByteRange, Failure> {
-        let offset = optional_number("offset", self.get("offset"))?;
-        let length = optional_number("length", self.get("length"))?;
-        match optional_number("last", self.get("last"))? {
-            Some(_) if offset.or(length).is_some() => {
-                Err(bad(r#"a READ takes "last", or "offset" and "length", not both"#))
-            }
-            Some(last) => Ok(ByteRange::last(last)),
-            None => Ok(ByteRange::new(offset.unwrap_or(0), length.unwrap_or(u64::MAX))),
+        ttl => ttl.map_or(Expiry::Never, Expiry::AfterMs),
+    };
+    let (runs, value) = if fields.get("upload").is_none() {
+        if fields.get("size").or(fields.get("chunk_size")).is_some() {
+            return Err(bad(r#"a PUT takes "size" and "chunk_size" only with an "upload""#));
         }
-    }
+        let (encoding, value) = value_field(fields.get("value"), fields.get("value_b64"))?;
+        options.encoding = encoding;
+        (Vec::new(), value.into_owned().into())
+    } else if fields.get("value").is_some() || fields.get("value_b64").is_some() {
+        return Err(bad(r#"a PUT takes a value or an "upload", not both"#));
+    } else {
+        let size = required_number("size", fields.get("size"))?;
+        let chunk_size = small_number("chunk_size", fields.get("chunk_size"))?;
+        (vec![Run::new(upload(fields)?, size, chunk_size)], Bytes::new())
+    };
+    let key = key_field("key", fields.get("key"))?;
+    let condition = fields.condition()?;
+    let request_id = fields.request_id()?;
+    Ok(ObjectRequest::Put { key, options, runs, condition, request_id }.with_value(value))
+}
 
-    fn upload(&self) -> Result<RunId, Failure> {
-        let digits = text_field("upload", self.get("upload"))?.replace('-', "");
-        let is_uuid = digits.len() == 32 && digits.bytes().all(|digit| digit.is_ascii_hexdigit());
-        let id = u128::from_str_radix(&digits, 16).ok().filter(|_| is_uuid);
-        id.map(RunId::from).ok_or_else(|| bad(r#"field "upload" must be a new random UUID, or 32 random hex digits"#))
+fn range(fields: &Fields<'_>) -> Result<ByteRange, Failure> {
+    let offset = optional_number("offset", fields.get("offset"))?;
+    let length = optional_number("length", fields.get("length"))?;
+    match optional_number("last", fields.get("last"))? {
+        Some(_) if offset.or(length).is_some() => {
+            Err(bad(r#"a READ takes "last", or "offset" and "length", not both"#))
+        }
+        Some(last) => Ok(ByteRange::last(last)),
+        None => Ok(ByteRange::new(offset.unwrap_or(0), length.unwrap_or(u64::MAX))),
     }
+}
+
+fn upload(fields: &Fields<'_>) -> Result<RunId, Failure> {
+    let digits = text_field("upload", fields.get("upload"))?.replace('-', "");
+    let is_uuid = digits.len() == 32 && digits.bytes().all(|digit| digit.is_ascii_hexdigit());
+    let id = u128::from_str_radix(&digits, 16).ok().filter(|_| is_uuid);
+    id.map(RunId::from).ok_or_else(|| bad(r#"field "upload" must be a new random UUID, or 32 random hex digits"#))
 }
 
 fn small_number(name: &str, raw: Option<&RawValue>) -> Result<u32, Failure> {
