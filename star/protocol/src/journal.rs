@@ -17,7 +17,7 @@ use star_core::{
     ids::{Epoch, Incarnation, Seq, ServerId, StarId},
     message::ResponseBody,
     protocol::{Effects, Protocol, Token},
-    store::Store,
+    store::{REFERENCED_BYTES_MIN, Store},
     time::Time,
 };
 
@@ -37,7 +37,7 @@ pub use self::{
     recover::Recovered,
 };
 use self::{
-    position::Positions,
+    position::{Position, Positions},
     record::{Change, Record, decode_all, put_batch, put_record},
 };
 use super::{
@@ -107,6 +107,25 @@ impl Journal {
         if self.is_on {
             self.add(&Record::Cluster(state.encode().to_vec().into()), &[]);
         }
+    }
+
+    /// Records that a star's next write is ready, if that is too large for a batch. Returns whether the record has a reference.
+    #[cold]
+    fn ready_large(&mut self, store: &mut impl Store, star: StarId, stamp: &Stamp, write: &Buffered) -> bool {
+        let place = write.place.filter(|_| write.head.value_bytes as usize >= REFERENCED_BYTES_MIN);
+        let Some(reference) = place.and_then(|place| store.log_placed(place)) else {
+            self.add(&Record::Star(star, Change::Ready(*stamp, Some((&write.head).into()))), write.value(store));
+            return false;
+        };
+        self.add(&Record::Star(star, Change::ReadyByReference(*stamp, (&write.head).into(), reference)), &[]);
+        true
+    }
+
+    fn add_positions(&mut self, incarnation: Incarnation, positions: &[Position]) {
+        for at in 0..self.earlier.len() {
+            self.add(&Record::Run(self.earlier[at]), &[]);
+        }
+        self.add(&Record::Positions(incarnation, positions.into()), &[]);
     }
 }
 
@@ -420,8 +439,6 @@ mod attachment;
 mod bug;
 mod damaged_snapshot;
 mod error;
-mod index_loss;
-mod inspect;
 mod migrate;
 mod position;
 mod record;

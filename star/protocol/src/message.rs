@@ -13,9 +13,11 @@ use star_core::{
     ids::{ClientId, Epoch, Incarnation, RequestId, Seq, ServerId, Version},
     key::Key,
     message::{Condition, PeerMessage},
-    store::{Modified, StoredEncoding},
+    store::{Modified, Store, StoredEncoding},
     time::ClusterTime,
 };
+
+use crate::space::Allowance;
 
 pub use crate::{moved::CopyState, probes::ProbeReply, scrub::Digests};
 
@@ -330,6 +332,22 @@ impl WriteHead {
     #[inline]
     pub(crate) fn distance(&self) -> u64 {
         if self.behind == u32::MAX { u64::MAX } else { self.behind.into() }
+    }
+
+    /// Returns which space the write may use.
+    #[inline]
+    pub(crate) fn allowance(&self) -> Allowance {
+        Allowance::new(self.uses_reserve)
+    }
+
+    /// Returns whether a store that has placed this write's value may keep it.
+    #[inline]
+    pub(crate) fn is_allowed_in(&self, store: &impl Store) -> bool {
+        let value_bytes = self.value_bytes as usize;
+        match self.allowance() {
+            Allowance::Ordinary => store.has_disk_room_for(value_bytes) && store.keeps_reserve(),
+            Allowance::Reserve => store.has_reserve_for(value_bytes),
+        }
     }
 }
 

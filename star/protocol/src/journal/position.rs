@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use star_core::{
-    ids::{Epoch, Incarnation, StarId},
+    ids::{Epoch, StarId},
     store::Store,
     time::Time,
     view::LogEnd,
 };
 
-use super::{Journal, Record, stored::LogEndFormat};
+use super::{Journal, stored::LogEndFormat};
 use crate::{node::StarNode, replica::Replica};
 
 /// The number of stars whose positions each batch includes in rotation, in addition to the stars that it changes.
@@ -76,15 +76,6 @@ impl Replica {
     /// Records that the store has objects of the star that no journal record explains.
     pub(crate) fn mark_discontinuity(&mut self) {
         self.disk.tally.records += DISCONTINUITY;
-    }
-}
-
-impl Journal {
-    pub(super) fn add_positions(&mut self, incarnation: Incarnation, positions: &[Position]) {
-        for at in 0..self.earlier.len() {
-            self.add(&Record::Run(self.earlier[at]), &[]);
-        }
-        self.add(&Record::Positions(incarnation, positions.into()), &[]);
     }
 }
 

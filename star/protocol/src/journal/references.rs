@@ -5,41 +5,21 @@
 use std::collections::BTreeMap;
 
 use star_core::{
-    ids::{StarId, Version},
+    ids::Version,
     key::Key,
     store::{Commit, Modified, REFERENCED_BYTES_MIN, Store, StoredEncoding, ValueFault, ValueRef, prelude::*},
 };
 
-use super::{Change, Journal, Record, RecoverError};
+use super::RecoverError;
 use crate::{
     context::{Context, Io},
-    message::{Changed, Content, Operation, Stamp},
+    message::{Changed, Content, Operation},
     node::StarNode,
-    replica::{Buffered, Replica},
+    replica::Replica,
 };
 
 /// The referenced values of a catch-up reply, by the index of their objects.
 pub(crate) type CopiedValues = BTreeMap<u32, ValueRef>;
-
-impl Journal {
-    /// Records that a star's next write is ready, if that is too large for a batch. Returns whether the record has a reference.
-    #[cold]
-    pub(super) fn ready_large(
-        &mut self,
-        store: &mut impl Store,
-        star: StarId,
-        stamp: &Stamp,
-        write: &Buffered,
-    ) -> bool {
-        let place = write.place.filter(|_| write.head.value_bytes as usize >= REFERENCED_BYTES_MIN);
-        let Some(reference) = place.and_then(|place| store.log_placed(place)) else {
-            self.add(&Record::Star(star, Change::Ready(*stamp, Some((&write.head).into()))), write.value(store));
-            return false;
-        };
-        self.add(&Record::Star(star, Change::ReadyByReference(*stamp, (&write.head).into(), reference)), &[]);
-        true
-    }
-}
 
 /// Writes the large values of an applied catch-up reply to the value log, and returns their references.
 pub(super) fn log_copied(store: &mut impl Store, objects: &[Changed]) -> CopiedValues {

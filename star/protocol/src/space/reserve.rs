@@ -7,8 +7,6 @@ use star_core::{
     store::{NoSpace, Place, Store, StoredEncoding},
 };
 
-use crate::message::WriteHead;
-
 /// Which space a write may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Allowance {
@@ -38,23 +36,5 @@ impl Allowance {
         let place = store.place_in_reserve(key, encoding, value_bytes)?;
         store.fill(place, 0, bytes);
         Ok(place)
-    }
-}
-
-impl WriteHead {
-    /// Returns which space the write may use.
-    #[inline]
-    pub(crate) fn allowance(&self) -> Allowance {
-        Allowance::new(self.uses_reserve)
-    }
-
-    /// Returns whether a store that has placed this write's value may keep it.
-    #[inline]
-    pub(crate) fn is_allowed_in(&self, store: &impl Store) -> bool {
-        let value_bytes = self.value_bytes as usize;
-        match self.allowance() {
-            Allowance::Ordinary => store.has_disk_room_for(value_bytes) && store.keeps_reserve(),
-            Allowance::Reserve => store.has_reserve_for(value_bytes),
-        }
     }
 }
