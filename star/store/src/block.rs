@@ -4,11 +4,13 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use star_core::{
     Key, Version,
+    object::{RunId, Trailer},
     store::{Encoding, Modified, StoredEncoding},
 };
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::{
+    chunk::{CHUNK_HEADER_BYTES, MAPPED_BYTES_MIN},
     layout::{Geometry, WORD},
     memory::Memory,
     migrate,
@@ -37,6 +39,9 @@ const HASHED: u64 = u64::MAX;
 
 /// A block's third word has the modification time above this many bits of checksum.
 const CHECKSUM_BITS: u32 = u64::BITS - Modified::BITS;
+
+/// The first guess at a trailer's length.
+const TRAILER_BYTES_GUESS: usize = 96;
 
 /// Combines a time with the low bits of a checksum, which then cover the time too.
 #[inline]
@@ -273,6 +278,36 @@ impl Block {
             *chunk = word.to_ne_bytes();
         }
         xxh3_64(&bytes)
+    }
+
+    /// Returns the run of a chunk that readers map; `None` for any other block.
+    ///
+    /// Like [`Self::copy_trailer`], it accepts any bytes, because a block may change while it is read.
+    pub(crate) fn mapped_run(self, memory: &Memory) -> Option<RunId> {
+        if self.shape.value_bytes() < MAPPED_BYTES_MIN || self.value_at() != self.at + CHUNK_HEADER_BYTES {
+            return None;
+        }
+        let mut key = Vec::new();
+        self.copy_key(memory, &mut key).then(|| RunId::of_chunk(str::from_utf8(&key).ok()?))?
+    }
+
+    /// Copies the trailer of an extended value into `buffer`, with little of the data before it.
+    pub(crate) fn copy_trailer<'b>(self, memory: &Memory, buffer: &'b mut Vec<u8>) -> Option<Trailer<'b>> {
+        if self.unmarked_encoding()? != StoredEncoding::Extended {
+            return None;
+        }
+        let bytes = self.shape.value_bytes();
+        let mut wanted = TRAILER_BYTES_GUESS;
+        loop {
+            let skipped = bytes.saturating_sub(wanted) / WORD * WORD;
+            if !memory.copy((self.value_at() + skipped) / WORD, bytes - skipped, buffer) {
+                return None;
+            }
+            if skipped == 0 || Trailer::split(buffer).is_some() {
+                return Trailer::split(buffer).map(|(_, trailer)| trailer);
+            }
+            wanted *= 8;
+        }
     }
 }
 

@@ -3,10 +3,10 @@
 //! One damaged link would cost all keys behind it, and one wrong number of buckets nearly all keys. But each key's hash says where
 //! the key belongs, so the keys tell what the words said.
 
-use std::sync::atomic::Ordering::{Relaxed, Release};
+use std::sync::atomic::Ordering::Release;
 
 use super::{Buckets, Extent, NEXT, Slot, Table};
-use crate::{layout::BUCKET_WORDS, memory::Memory};
+use crate::memory::Memory;
 
 /// Buckets that are asked for their keys, and possible ends of those in use, at most: where the number of buckets is in doubt.
 const ASKED_MAX: u64 = 4096;
@@ -108,22 +108,5 @@ impl Links {
         }
         let lost = self.lost.iter().filter(|(of, _)| *of == home);
         lost.for_each(|(_, bucket)| Table::taken(memory, *bucket).for_each(&mut visit));
-    }
-}
-
-impl Table {
-    /// The taken slots of one bucket, without its continuation.
-    fn taken(memory: &Memory, bucket: u64) -> impl Iterator<Item = Slot> {
-        Self::slots(bucket).map(|at_word| Slot(memory.load(at_word, Relaxed))).filter(|slot| *slot != Slot::EMPTY)
-    }
-
-    /// Empties the buckets that are not in use: damage may have left something there, and so may a writer that was killed.
-    pub(crate) fn empty_unused(memory: &Memory, extent: Extent, written: Buckets) {
-        for bucket in extent.used()..written.homes {
-            let words = Self::at_word(bucket) + 1..Self::at_word(bucket) + BUCKET_WORDS;
-            words
-                .filter(|at_word| memory.load(*at_word, Relaxed) != 0)
-                .for_each(|at_word| memory.store(at_word, 0, Relaxed));
-        }
     }
 }

@@ -25,8 +25,8 @@ use std::{
 };
 
 use compact_str::CompactString;
-use star_core::{Key, StarId, Time, storage::KeyIndexStatus};
-use star_journal::{IndexReader, IndexTree, RemovedKeys, Totals};
+use star_core::{Key, StarId, Time, storage::KeyIndexStatus, store::Header};
+use star_journal::{IndexReader, IndexTree, RemovedKeys, Stored, Totals};
 
 use self::{
     cache::Cache,
@@ -139,6 +139,16 @@ impl StarIndex {
     /// Returns the tree, if some keys are only there.
     fn cold_tree(&self) -> Option<&Arc<IndexTree>> {
         self.tree.as_ref().filter(|_| self.cold.objects > 0)
+    }
+
+    /// Counts an object whose key leaves memory.
+    pub(crate) fn add_cold(&mut self, key: &Key, header: &Header<'_>, stored: Option<Stored>) {
+        self.cold.add(key.as_str(), header, stored);
+        self.due.on_eviction(header);
+    }
+
+    fn pending_deletes(&self) -> usize {
+        self.removed.lock().len()
     }
 }
 

@@ -3,15 +3,7 @@
 use star_core::{Key, planted::is_planted, store::Header};
 use star_journal::{Record, Stored};
 
-use super::{ColdKeys, StarIndex};
-
-impl StarIndex {
-    /// Counts an object whose key leaves memory.
-    pub(crate) fn add_cold(&mut self, key: &Key, header: &Header<'_>, stored: Option<Stored>) {
-        self.cold.add(key.as_str(), header, stored);
-        self.due.on_eviction(header);
-    }
-}
+use super::ColdKeys;
 
 impl ColdKeys {
     /// Returns whether a key has an index, and has not changed since its last flush began.

@@ -43,12 +43,6 @@ pub(super) struct Reclaim {
     round_duration: Duration,
 }
 
-impl StarIndex {
-    fn pending_deletes(&self) -> usize {
-        self.removed.lock().len()
-    }
-}
-
 impl ColdKeys {
     pub(crate) fn is_review_due(&self, now: Time) -> bool {
         now >= self.reclaim.next_review
