@@ -17,6 +17,7 @@ use crate::{
     contents::Contents,
     directory_guard::{DirectoryGuard, is_replaced},
     fs::{File, FileSystem, Mode, if_found},
+    key_index::link_copy,
     migrate::OldFile,
     value_log::FILE_NUMBER_MAX,
 };
@@ -320,5 +321,82 @@ impl Directory {
         self.publish(name)?;
         self.sync()?;
         Ok(copy)
+    }
+
+    /// Copies the files to an archive. Snapshots and value files are hard links, because a restarted server never writes to them.
+    pub(crate) fn copy_to(&self, archive: &Self) -> io::Result<()> {
+        let names_disks = |name: &Name| {
+            matches!(name, Name::DiskList | Name::DiskListCopy | Name::Old(OldFile::DiskListCopy) | Name::Generation(_))
+        };
+        for name in self.list()?.names.into_iter().filter(|name| !names_disks(name)) {
+            let is_immutable = matches!(name, Name::Snapshot(_) | Name::Values(_));
+            if let Name::Index(..) = name {
+                link_copy(&self.path_of(name), &archive.path_of(name))?;
+            } else if !(is_immutable && self.fs.link(&self.path_of(name), &archive.path_of(name)).is_ok()) {
+                let copy = self.fs.open(&archive.path_of(name), Mode::Write)?;
+                copy.write_all_at(&self.load(name)?, 0)?;
+                copy.sync_all()?;
+            }
+        }
+        archive.sync()
+    }
+
+    pub(crate) fn give_up(&self, why: &str) -> io::Result<()> {
+        self.write_marker(Name::DamagedMarker, why)?;
+        self.sync()
+    }
+
+    /// Returns an unused path beside the directory, or inside it.
+    fn archive_path(&self, is_inside: bool) -> io::Result<PathBuf> {
+        let name = self.path.file_name().unwrap_or_default().to_string_lossy();
+        let mut number = 0;
+        loop {
+            number += 1;
+            let beside = self.path.with_file_name(format!("{name}.damaged-{number}"));
+            let path = if is_inside { self.path.join(format!("damaged-{number}")) } else { beside };
+            if if_found(self.fs.stat(&path))?.is_none() {
+                return Ok(path);
+            }
+        }
+    }
+
+    /// Creates an empty archive directory, and syncs its parents.
+    pub(crate) fn create_archive(&self, is_inside: bool) -> io::Result<Self> {
+        let path = self.archive_path(is_inside)?;
+        self.fs.create_directory(&path)?;
+        let archive = Self::open(Arc::clone(&self.fs), &path)?;
+        archive.sync_parents()?;
+        Ok(archive)
+    }
+
+    /// Returns whether the directory is a link, or on another file system than its parent.
+    pub(crate) fn is_pinned(&self) -> io::Result<bool> {
+        let path = std::path::absolute(&self.path)?;
+        Ok(path.is_symlink() || self.fs.mount_id(&path)? != self.fs.mount_id(path.parent().unwrap_or(&path))?)
+    }
+
+    pub(crate) fn put_aside(&self) -> io::Result<PathBuf> {
+        if !self.is_pinned()? {
+            let path = self.archive_path(false)?;
+            match self.fs.rename(&self.path, &path) {
+                Err(error) if matches!(error.kind(), io::ErrorKind::ResourceBusy | io::ErrorKind::PermissionDenied) => {
+                }
+                renamed => return renamed.and_then(|()| self.sync_parents()).map(|()| path),
+            }
+        }
+        // The marker is removed last, so that recovery after a crash never mistakes the remaining files for a journal.
+        let Listing { names, .. } = self.list()?;
+        if !names.contains(&Name::DamagedMarker) {
+            self.give_up("it was being moved aside")?;
+        }
+        let archive = self.create_archive(true)?;
+        for name in names.into_iter().filter(|name| !matches!(name, Name::DamagedMarker | Name::Lock)) {
+            self.fs.rename(&self.path_of(name), &archive.path_of(name))?;
+        }
+        archive.sync()?;
+        self.sync()?;
+        self.remove(&self.path_of(Name::DamagedMarker))?;
+        self.sync()?;
+        Ok(archive.path)
     }
 }

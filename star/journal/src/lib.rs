@@ -31,7 +31,6 @@ mod directory_guard;
 mod disk_health;
 mod disk_list;
 mod disk_monitor;
-mod disk_search;
 mod engine;
 mod error;
 mod findings;
