@@ -6,7 +6,7 @@ use star_core::security::{Pattern, Selection};
 
 use star_core::bounded::json;
 
-use super::{Action, Actions, Effect, Policy, Statement, condition::Condition, json::Json, listed, other_actions};
+use super::{Action, Actions, Effect, Statement, condition::Condition, json::Json, listed, other_actions};
 use crate::error::{Code, Result, S3Error, ensure};
 
 /// Amazon's limit for the policy of a bucket.
@@ -43,39 +43,34 @@ pub(crate) fn compact(text: &str) -> Result<String> {
     Ok(value.to_string())
 }
 
-impl Policy {
-    pub(crate) fn parse(text: &str, subject: Subject<'_>) -> Result<Self> {
-        let is_of_key = subject == Subject::Key;
-        let bytes_max = if is_of_key { KEY_POLICY_BYTES_MAX } else { POLICY_BYTES_MAX };
-        let search_length_max = if is_of_key { KEY_SEARCH_LENGTH_MAX } else { SEARCH_LENGTH_MAX };
-        ensure!(text.len() <= bytes_max, MalformedPolicy, "a policy may have at most {bytes_max} bytes");
-        let mut fields = object(serde_json::from_str(text).map_err(malformed)?, "a policy")?;
-        match fields.remove("Version") {
-            Some(Json::Text(version)) if VERSIONS.contains(&version.as_str()) => {}
-            None => {}
-            Some(_) => return Err(malformed(format_args!("Version must be {}", VERSIONS[0]))),
-        }
-        fields.retain(|name, _| !name.eq_ignore_ascii_case("Id"));
-        let items = fields.remove("Statement").map(Json::into_items);
-        refuse_rest(&fields)?;
-        let items = items.ok_or_else(|| malformed("it lacks Statement"))?;
-        let parse = |(index, item): (usize, Json)| {
-            statement(item, subject)
-                .map_err(|error| error.map_message(|why| format!("{why} (statement {})", index + 1)))
-        };
-        let statements: Vec<_> = items.into_iter().enumerate().map(parse).collect::<Result<_>>()?;
-        let patterns = statements.iter().flat_map(|statement| {
-            listed(&statement.resources).iter().chain(statement.conditions.iter().flat_map(Condition::patterns))
-        });
-        ensure!(
-            patterns.map(Pattern::search_length).sum::<usize>() <= search_length_max,
-            MalformedPolicy,
-            "the patterns of a policy may have {search_length_max} characters in all behind their first *"
-        );
-        let compares_labels =
-            statements.iter().flat_map(|statement| &statement.conditions).any(|condition| condition.key.is_label());
-        Ok(Self { statements, compares_labels })
+pub(super) fn statements(text: &str, subject: Subject<'_>) -> Result<Vec<Statement>> {
+    let is_of_key = subject == Subject::Key;
+    let bytes_max = if is_of_key { KEY_POLICY_BYTES_MAX } else { POLICY_BYTES_MAX };
+    let search_length_max = if is_of_key { KEY_SEARCH_LENGTH_MAX } else { SEARCH_LENGTH_MAX };
+    ensure!(text.len() <= bytes_max, MalformedPolicy, "a policy may have at most {bytes_max} bytes");
+    let mut fields = object(serde_json::from_str(text).map_err(malformed)?, "a policy")?;
+    match fields.remove("Version") {
+        Some(Json::Text(version)) if VERSIONS.contains(&version.as_str()) => {}
+        None => {}
+        Some(_) => return Err(malformed(format_args!("Version must be {}", VERSIONS[0]))),
     }
+    fields.retain(|name, _| !name.eq_ignore_ascii_case("Id"));
+    let items = fields.remove("Statement").map(Json::into_items);
+    refuse_rest(&fields)?;
+    let items = items.ok_or_else(|| malformed("it lacks Statement"))?;
+    let parse = |(index, item): (usize, Json)| {
+        statement(item, subject).map_err(|error| error.map_message(|why| format!("{why} (statement {})", index + 1)))
+    };
+    let statements: Vec<_> = items.into_iter().enumerate().map(parse).collect::<Result<_>>()?;
+    let patterns = statements.iter().flat_map(|statement| {
+        listed(&statement.resources).iter().chain(statement.conditions.iter().flat_map(Condition::patterns))
+    });
+    ensure!(
+        patterns.map(Pattern::search_length).sum::<usize>() <= search_length_max,
+        MalformedPolicy,
+        "the patterns of a policy may have {search_length_max} characters in all behind their first *"
+    );
+    Ok(statements)
 }
 
 fn object(value: Json, what: &str) -> Result<Fields> {

@@ -5,11 +5,8 @@ use std::cell::OnceCell;
 use serde::{Deserialize, Serialize};
 use star_core::planted::is_planted;
 
-use super::{Bucket, Labels, object::is_default};
-use crate::{
-    error::{Code, Result},
-    policy::{Policy, Subject},
-};
+use super::{Labels, object::is_default};
+use crate::{error::Result, policy::Policy};
 
 /// A canned access control list.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -77,7 +74,7 @@ impl PublicAccessBlock {
 pub(crate) struct Access {
     /// The policy, as it was sent.
     #[serde(skip_serializing_if = "is_default")]
-    policy: Option<String>,
+    pub(super) policy: Option<String>,
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) acl: Acl,
     #[serde(skip_serializing_if = "is_default")]
@@ -88,7 +85,7 @@ pub(crate) struct Access {
     #[serde(skip_serializing_if = "is_default")]
     pub(super) acl_generation: u16,
     #[serde(skip)]
-    parsed: OnceCell<Result<Policy>>,
+    pub(super) parsed: OnceCell<Result<Policy>>,
 }
 
 impl Access {
@@ -156,36 +153,5 @@ impl Access {
     /// Returns what a stored ACL amounts to.
     pub(crate) fn effective(&self, acl: Acl) -> Acl {
         if self.has_acls() { acl } else { Acl::Private }
-    }
-}
-
-impl Bucket {
-    /// Returns its policy. Fails if that has parts that this program does not enforce.
-    pub(crate) fn policy(&self) -> Result<Option<&Policy>> {
-        let Some(text) = &self.access.policy else { return Ok(None) };
-        let parsed = self.access.parsed.get_or_init(|| Policy::parse(text, Subject::Bucket(&self.name)));
-        let unusable = |error: &crate::S3Error| {
-            let why =
-                format!("the policy of the bucket {} needs an upgrade of this program: {}", self.name, error.message);
-            Code::InternalError.because(why)
-        };
-        parsed.as_ref().map(Some).map_err(unusable)
-    }
-
-    /// Describes what a caller without rights may do, such as `read photos/*`.
-    pub(crate) fn describe_public(&self) -> Vec<String> {
-        let mut lines = match self.policy() {
-            Ok(Some(policy)) if !self.access.blocks().restrict_public_buckets => policy.describe_public(&self.name),
-            _ => Vec::new(),
-        };
-        let by_acl = match self.access.effective(self.access.acl) {
-            Acl::Private => None,
-            Acl::AuthenticatedRead => Some("list the bucket, with any client key"),
-            Acl::PublicRead => Some("list the bucket"),
-            Acl::PublicReadWrite => Some("list the bucket, and change its objects"),
-        };
-        lines.extend(by_acl.map(str::to_owned));
-        lines.extend(self.access.has_acls().then(|| "read objects that have a public ACL".to_owned()));
-        lines
     }
 }

@@ -184,4 +184,9 @@ impl Object {
         let ranges = sizes.scan(0_u64, |end, size| Some(std::mem::replace(end, end.checked_add(size)?)..*end));
         ranges.take(super::Part::NUMBER_MAX as usize).collect()
     }
+
+    /// Returns whether it was written with this receipt, or with one that has this prefix.
+    pub(super) fn has_receipt(&self, receipt: &str) -> bool {
+        self.meta.receipt.as_ref().is_some_and(|own| own.starts_with(receipt))
+    }
 }

@@ -53,13 +53,6 @@ impl ReceiptHasher {
     }
 }
 
-impl Object {
-    /// Returns whether it was written with this receipt, or with one that has this prefix.
-    pub(super) fn has_receipt(&self, receipt: &str) -> bool {
-        self.meta.receipt.as_ref().is_some_and(|own| own.starts_with(receipt))
-    }
-}
-
 impl History<'_> {
     /// Returns the key's object if it has this receipt, with the version id that its write has returned.
     pub(super) fn find_attempt(&self, receipt: &str) -> Option<Object> {

@@ -69,4 +69,9 @@ impl DefaultRetention {
     pub(crate) fn starting_at(self, now_ms: u64) -> Retention {
         Retention { mode: self.mode, until_ms: now_ms + self.days() * DAY_MS }
     }
+
+    /// Returns whether `new` protects versions at least as long, and in a mode that is at least as strict.
+    pub(super) fn is_kept_by(self, new: Option<Self>) -> bool {
+        new.is_some_and(|new| new.days() >= self.days() && (new.mode == self.mode || new.mode == Mode::Compliance))
+    }
 }

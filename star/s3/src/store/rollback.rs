@@ -3,15 +3,12 @@
 use star_core::planted::is_planted;
 
 use super::{
-    Acl, Bucket, Change, Entry, History, Labels, NULL_VERSION, Name, Position, REMOVALS_KEPT_DAYS, Store,
+    Acl, Bucket, Change, Entry, History, Labels, NULL_VERSION, Name, Position, Store,
     current::SavedVersion,
     history::removals::{Removal, Removed},
     listing::PAGE_ENTRIES,
 };
-use crate::{
-    error::Result,
-    http::{conditions::Preconditions, text::DAY_MS},
-};
+use crate::{error::Result, http::conditions::Preconditions};
 
 const DELETED: &str = "its version of that time was deleted, or has expired";
 const CONTENT_MISSING: &str = "the content of its version of that time is missing";
@@ -109,13 +106,6 @@ async fn neighbors(history: &History<'_>, time_ms: u64) -> Result<Neighbors> {
             return Ok(found);
         }
         limit = (limit * 8).min(PAGE_ENTRIES as usize);
-    }
-}
-
-impl Bucket {
-    /// Returns whether a key that existed at this time may have vanished with its record of removals.
-    pub(crate) fn may_have_forgotten(&self, time_ms: u64, now_ms: u64) -> bool {
-        time_ms.max(self.created_ms) + REMOVALS_KEPT_DAYS * DAY_MS <= now_ms
     }
 }
 
