@@ -1,11 +1,11 @@
-//! Questions to models, over the `/v2` protocol.
+//! The inputs and outputs of models, as the `/v2` protocol encodes them.
 
 use serde_json::{Value, json};
 
 use crate::{
-    ModelError, Triton, npy,
+    ModelError, npy,
     tensor::{Datatype, Tensor, flatten_any},
-    triton::{Answer, INFER_WITHIN},
+    triton::Answer,
 };
 
 /// An input with this prefix takes the key of the object that is to be the input with the rest of its name.
@@ -21,7 +21,7 @@ pub enum Input {
     Npy(String, Vec<u8>),
     /// Nested lists, as the model's type.
     Json(Value),
-    /// The key of an array in the store, which the model reads itself: see [`Triton::takes_key`].
+    /// The key of an array in the store, which the model reads itself: see [`Triton::takes_key`](crate::Triton::takes_key).
     Key(String),
 }
 
@@ -59,47 +59,6 @@ pub(crate) struct Wanted {
     shape: Vec<i64>,
 }
 
-impl Triton {
-    /// Whether a model can read this input from the store by itself.
-    pub async fn takes_key(&self, model: &str, input: &str) -> Result<bool, ModelError> {
-        Ok(key_input(input, &self.inputs_of(model).await?).is_some())
-    }
-
-    async fn inputs_of(&self, model: &str) -> Result<Vec<Wanted>, ModelError> {
-        crate::record::check_name(model)?;
-        let about = self.get(&format!("/v2/models/{model}"), INFER_WITHIN).await?;
-        if matches!(about.status, 400 | 404) {
-            let cure = format!("load it with `star model load {model}`");
-            return Err(ModelError::wrong(format!("model {model:?} is not loaded at {}", self.addr()), cure));
-        }
-        self.done(&about, || format!("describe model {model:?}"))?;
-        Ok(wanted(&about))
-    }
-
-    /// Asks a model, and returns its outputs.
-    pub async fn infer(&self, model: &str, inputs: &[(String, Input)]) -> Result<Vec<Tensor>, ModelError> {
-        let wanted = self.inputs_of(model).await?;
-        let tensors = inputs.iter().map(|(name, input)| tensor(model, name, input, &wanted));
-        let tensors: Vec<Tensor> = tensors.collect::<Result<_, _>>()?;
-        let server = self.get("/v2", INFER_WITHIN).await?.json();
-        let extensions = server["extensions"].as_array().into_iter().flatten();
-        let takes_binary = extensions.into_iter().any(|name| name == "binary_tensor_data");
-        if let Some(tensor) = tensors.iter().find(|tensor| !takes_binary && !tensor.fits_json()) {
-            let what = format!("input {:?} is not valid UTF-8, and {} accepts only text", tensor.name, self.addr());
-            return Err(ModelError::wrong(what, "encode it as Base64 if the model can decode that"));
-        }
-        let (body, json_bytes) = request(&tensors, takes_binary);
-        let answer =
-            self.ask(&format!("/v2/models/{model}/infer"), Some(body.into()), json_bytes, INFER_WITHIN).await?;
-        self.done(&answer, || format!("run model {model:?}, which takes {}", all(&wanted)))?;
-        outputs(&answer).map_err(|why| ModelError::Refused {
-            addr: self.addr().to_owned(),
-            what: format!("return the outputs of model {model:?} in a supported format"),
-            why,
-        })
-    }
-}
-
 pub(crate) fn wanted(about: &Answer) -> Vec<Wanted> {
     let about = about.json();
     let inputs = about["inputs"].as_array().into_iter().flatten();
@@ -112,7 +71,7 @@ pub(crate) fn wanted(about: &Answer) -> Vec<Wanted> {
 }
 
 /// The input that takes the key of an array for another one.
-fn key_input<'a>(name: &str, wanted: &'a [Wanted]) -> Option<&'a Wanted> {
+pub(crate) fn key_input<'a>(name: &str, wanted: &'a [Wanted]) -> Option<&'a Wanted> {
     let is_it = |input: &&Wanted| input.name.strip_prefix(KEY_OF) == Some(name);
     wanted.iter().find(is_it).filter(|input| input.datatype == Some(Datatype::Bytes))
 }
@@ -143,7 +102,7 @@ fn key(model: &str, name: &str, key: &str, wanted: &[Wanted]) -> Result<Tensor, 
 }
 
 /// An input as the model takes it.
-fn tensor(model: &str, name: &str, input: &Input, wanted: &[Wanted]) -> Result<Tensor, ModelError> {
+pub(crate) fn tensor(model: &str, name: &str, input: &Input, wanted: &[Wanted]) -> Result<Tensor, ModelError> {
     let known = wanted.iter().find(|input| input.name == name);
     // Some servers do not say what their models take.
     if known.is_none() && !wanted.is_empty() {
@@ -188,7 +147,7 @@ fn tensor(model: &str, name: &str, input: &Input, wanted: &[Wanted]) -> Result<T
 }
 
 /// The body of a request, and the length of its JSON part if tensors follow.
-fn request(tensors: &[Tensor], as_binary: bool) -> (Vec<u8>, Option<usize>) {
+pub(crate) fn request(tensors: &[Tensor], as_binary: bool) -> (Vec<u8>, Option<usize>) {
     let inputs = tensors.iter().map(|tensor| {
         let mut input = json!({"name": tensor.name, "datatype": tensor.datatype.name(), "shape": tensor.shape});
         if as_binary {

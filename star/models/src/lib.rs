@@ -5,7 +5,6 @@
 
 pub mod decoders;
 mod error;
-mod files;
 mod follow;
 mod infer;
 mod load;

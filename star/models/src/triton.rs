@@ -7,17 +7,22 @@ use serde_json::Value;
 use star_core::bounded::json;
 use tokio::sync::oneshot;
 
-use crate::ModelError;
+use crate::{
+    LoadRequest, ModelError,
+    infer::{Input, Wanted, all, key_input, outputs, request, tensor, wanted},
+    load::PUSH,
+    tensor::Tensor,
+};
 
 const CONNECT_WITHIN: Duration = Duration::from_secs(5);
 /// For a poll, which is repeated. Other requests need more time, because Triton may queue any of them behind a load.
-pub(crate) const ANSWER_WITHIN: Duration = Duration::from_secs(10);
+const ANSWER_WITHIN: Duration = Duration::from_secs(10);
 /// For an inference.
-pub(crate) const INFER_WITHIN: Duration = Duration::from_mins(10);
+const INFER_WITHIN: Duration = Duration::from_mins(10);
 /// For a load. Large models take minutes.
-pub(crate) const LOAD_WITHIN: Duration = Duration::from_mins(30);
+const LOAD_WITHIN: Duration = Duration::from_mins(30);
 /// Says how long the JSON part of a body is, before tensors in binary form.
-pub(crate) const JSON_LENGTH: &str = "inference-header-content-length";
+const JSON_LENGTH: &str = "inference-header-content-length";
 
 /// The limits of a response: to an inference, and to any other request.
 const OUTPUTS_BYTES_MAX: u64 = 4 << 30;
@@ -77,12 +82,12 @@ impl Triton {
     }
 
     /// Asks with GET.
-    pub(crate) async fn get(&self, path: &str, within: Duration) -> Result<Answer, ModelError> {
+    async fn get(&self, path: &str, within: Duration) -> Result<Answer, ModelError> {
         self.ask(path, None, None, within).await
     }
 
     /// Asks with POST if there is a body. `json_bytes` is the length of its JSON part if tensors follow.
-    pub(crate) async fn ask(
+    async fn ask(
         &self,
         path: &str,
         body: Option<Bytes>,
@@ -95,6 +100,82 @@ impl Triton {
         thread::spawn(move || tell.send(exchange(&agent, &url, body.as_deref(), json_bytes, within)));
         let answer = told.await.unwrap_or_else(|_| Err(ureq::Error::ConnectionFailed));
         answer.map_err(|error| ModelError::NoServer { addr: self.addr.clone(), why: error.to_string() })
+    }
+
+    /// Loads a model, in place of the one of this name that is loaded now. Requests are answered all the time: by the old
+    /// model, then by the new one. If the new one is refused, the old one stays.
+    pub async fn load(&self, request: &LoadRequest) -> Result<(), ModelError> {
+        let name = &request.pushed.name;
+        let path = format!("/v2/repository/models/{name}/load");
+        let answer = self.ask(&path, Some(request.body().clone()), None, LOAD_WITHIN).await?;
+        self.done(&answer, || format!("load model {name:?}"))
+    }
+
+    /// Unloads a model. It is no error if it is not loaded.
+    pub async fn unload(&self, name: &str) -> Result<(), ModelError> {
+        crate::record::check_name(name)?;
+        let path = format!("/v2/repository/models/{name}/unload");
+        let answer = self.ask(&path, Some(Bytes::from_static(b"{}")), None, LOAD_WITHIN).await?;
+        self.done(&answer, || format!("unload model {name:?}"))
+    }
+
+    /// The push that a loaded model is from: `None` if the model is not loaded, an empty one if it is from elsewhere.
+    pub async fn loaded(&self, name: &str) -> Result<Option<String>, ModelError> {
+        let answer = self.get(&format!("/v2/models/{name}/config"), ANSWER_WITHIN).await?;
+        match answer.status {
+            400 | 404 => Ok(None),
+            _ => {
+                self.done(&answer, || format!("show the configuration of model {name:?}"))?;
+                let config = answer.json();
+                Ok(Some(config["parameters"][PUSH]["string_value"].as_str().unwrap_or_default().to_owned()))
+            }
+        }
+    }
+
+    fn done(&self, answer: &Answer, what: impl Fn() -> String) -> Result<(), ModelError> {
+        if (200..300).contains(&answer.status) {
+            return Ok(());
+        }
+        Err(ModelError::Refused { addr: self.addr().to_owned(), what: what(), why: answer.error() })
+    }
+
+    /// Whether a model can read this input from the store by itself.
+    pub async fn takes_key(&self, model: &str, input: &str) -> Result<bool, ModelError> {
+        Ok(key_input(input, &self.inputs_of(model).await?).is_some())
+    }
+
+    async fn inputs_of(&self, model: &str) -> Result<Vec<Wanted>, ModelError> {
+        crate::record::check_name(model)?;
+        let about = self.get(&format!("/v2/models/{model}"), INFER_WITHIN).await?;
+        if matches!(about.status, 400 | 404) {
+            let cure = format!("load it with `star model load {model}`");
+            return Err(ModelError::wrong(format!("model {model:?} is not loaded at {}", self.addr()), cure));
+        }
+        self.done(&about, || format!("describe model {model:?}"))?;
+        Ok(wanted(&about))
+    }
+
+    /// Asks a model, and returns its outputs.
+    pub async fn infer(&self, model: &str, inputs: &[(String, Input)]) -> Result<Vec<Tensor>, ModelError> {
+        let wanted = self.inputs_of(model).await?;
+        let tensors = inputs.iter().map(|(name, input)| tensor(model, name, input, &wanted));
+        let tensors: Vec<Tensor> = tensors.collect::<Result<_, _>>()?;
+        let server = self.get("/v2", INFER_WITHIN).await?.json();
+        let extensions = server["extensions"].as_array().into_iter().flatten();
+        let takes_binary = extensions.into_iter().any(|name| name == "binary_tensor_data");
+        if let Some(tensor) = tensors.iter().find(|tensor| !takes_binary && !tensor.fits_json()) {
+            let what = format!("input {:?} is not valid UTF-8, and {} accepts only text", tensor.name, self.addr());
+            return Err(ModelError::wrong(what, "encode it as Base64 if the model can decode that"));
+        }
+        let (body, json_bytes) = request(&tensors, takes_binary);
+        let answer =
+            self.ask(&format!("/v2/models/{model}/infer"), Some(body.into()), json_bytes, INFER_WITHIN).await?;
+        self.done(&answer, || format!("run model {model:?}, which takes {}", all(&wanted)))?;
+        outputs(&answer).map_err(|why| ModelError::Refused {
+            addr: self.addr().to_owned(),
+            what: format!("return the outputs of model {model:?} in a supported format"),
+            why,
+        })
     }
 }
 
