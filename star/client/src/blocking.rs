@@ -12,7 +12,8 @@ use std::{
 use bytes::Bytes;
 use star_core::{
     KeyRef, Version,
-    message::{Capacity, Condition},
+    message::{Capacity, Condition, WriteOptions},
+    object::{ByteRange, ObjectInfo},
 };
 use star_objstore::OwnerProcess;
 use tokio::time::timeout;
@@ -20,7 +21,7 @@ use tokio::time::timeout;
 pub use self::objects::{BlockingReader, BlockingWriter};
 use self::runtime::Runtime;
 use super::{
-    CasOutcome, ClientError, Event, Object, ObjectRef, Options, Page, Room, StarClient, Subscription,
+    CasOutcome, ClientError, Event, Listing, Object, ObjectRef, Options, Page, Room, StarClient, Subscription,
     mapped::MappedRead,
 };
 
@@ -240,5 +241,55 @@ impl BlockingClient {
     pub fn next(&self, subscription: &mut Subscription, within: Duration) -> Result<Option<Event>, ClientError> {
         let next = async { timeout(within, subscription.next()).await };
         self.here()?.runtime.block_on(next).ok().transpose()
+    }
+
+    /// Stores `value` with attributes and an expiry time. See [`crate::StarClient::put`].
+    pub fn put(
+        &self,
+        key: &str,
+        value: impl Into<Bytes>,
+        options: WriteOptions,
+        condition: Condition,
+    ) -> Result<CasOutcome, ClientError> {
+        self.wait(self.client()?.put(key, value, options, condition))?
+    }
+
+    /// Returns the size, version and attributes of `key`'s object. See [`crate::StarClient::stat`].
+    pub fn stat(&self, key: &str) -> Result<Option<ObjectInfo>, ClientError> {
+        self.wait(self.client()?.stat(key))?
+    }
+
+    /// Lists objects with their descriptions. See [`crate::StarClient::scan`].
+    pub fn scan(&self, prefix: &str, delimiter: &str, after: Option<&str>, limit: u32) -> Result<Listing, ClientError> {
+        self.wait(self.client()?.scan(prefix, delimiter, after, limit))?
+    }
+
+    /// Deletes all objects whose keys begin with `prefix`. See [`crate::StarClient::delete_prefix`].
+    pub fn delete_prefix(&self, prefix: &str) -> Result<u64, ClientError> {
+        self.wait(self.client()?.delete_prefix(prefix))?
+    }
+
+    /// Returns a writer that stores a stream of any length. See [`crate::StarClient::writer`].
+    pub fn writer(&self, key: &str, options: WriteOptions) -> Result<BlockingWriter, ClientError> {
+        let this = self.here()?;
+        Ok(BlockingWriter::new(this.client.writer(key, options), &this.runtime))
+    }
+
+    /// Returns a reader of a range of `key`'s object. See [`crate::StarClient::reader`].
+    pub fn reader(&self, key: &str, range: impl Into<ByteRange>) -> Result<Option<BlockingReader>, ClientError> {
+        let this = self.here()?;
+        let reader = this.runtime.block_on(this.client.reader(key, range))?;
+        reader.map(|reader| BlockingReader::new(reader, &this.runtime)).transpose()
+    }
+
+    /// Returns a reader of a range of a known version. See [`crate::StarClient::reader_of_version`].
+    pub fn reader_of_version(
+        &self,
+        key: &str,
+        version: Version,
+        range: impl Into<ByteRange>,
+    ) -> Result<BlockingReader, ClientError> {
+        let this = self.here()?;
+        BlockingReader::new(this.runtime.block_on(this.client.reader_of_version(key, version, range))?, &this.runtime)
     }
 }

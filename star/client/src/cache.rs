@@ -173,4 +173,11 @@ impl Cache {
             tracing::warn!("{text}");
         }
     }
+
+    /// Returns a folder with these files. It blocks while it writes those that the cache lacks.
+    #[doc(hidden)]
+    pub fn folder(&self, files: &[FolderFile<'_>]) -> Result<Folder, CacheError> {
+        self.with_directory(|directory| folder::create(self, directory, files))
+            .inspect_err(|error| self.warn_once(error))
+    }
 }

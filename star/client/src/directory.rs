@@ -223,6 +223,13 @@ impl Directory {
     fn serving(&self, star: StarId) -> &[usize] {
         self.serving.get(usize::from(star.0)).map_or_default(Vec::as_slice)
     }
+
+    /// Asks servers that are left out whether they answer again.
+    pub(super) fn look_after_silent(&self) {
+        for server in self.with_spare().filter(|server| server.health.is_silent()) {
+            server.probe();
+        }
+    }
 }
 
 #[cfg(test)]

@@ -15,12 +15,7 @@ use star_core::{
 };
 use tokio::time::timeout;
 
-use super::{
-    directory::{Directory, Server},
-    exchange::exchange,
-    throttle::Throttle,
-    write_route::WriteLatency,
-};
+use super::{directory::Server, exchange::exchange, throttle::Throttle, write_route::WriteLatency};
 
 /// How long a read waits for a sign of life before it asks for one: at least, at most, and before anything is known.
 const PATIENCE_MIN: Duration = Duration::from_millis(15);
@@ -146,15 +141,6 @@ pub(super) fn is_read(body: &RequestBody) -> bool {
             matches!(**request, ObjectRequest::Read { .. } | ObjectRequest::ReadChunk { .. })
         }
         body => matches!(body, RequestBody::Get { .. } | RequestBody::GetMany { .. }),
-    }
-}
-
-impl Directory {
-    /// Asks servers that are left out whether they answer again.
-    pub(super) fn look_after_silent(&self) {
-        for server in self.with_spare().filter(|server| server.health.is_silent()) {
-            server.probe();
-        }
     }
 }
 

@@ -1,70 +1,17 @@
-//! The calls of [`BlockingClient`] for objects of any size, and its streams.
+//! The streams of a [`BlockingClient`](super::BlockingClient), for objects of any size.
 
 use std::{io, mem, ops::Range, sync::Arc, thread};
 
 use bytes::Bytes;
 use star_core::{
-    Version,
     message::{Condition, WriteOptions},
-    object::{ByteRange, ObjectInfo},
+    object::ObjectInfo,
 };
 use star_objstore::OwnerProcess;
 use tokio::sync::oneshot;
 
-use super::{BlockingClient, runtime::Runtime};
-use crate::{CasOutcome, ClientError, Listing, ObjectReader, ObjectWriter};
-
-impl BlockingClient {
-    /// Stores `value` with attributes and an expiry time. See [`crate::StarClient::put`].
-    pub fn put(
-        &self,
-        key: &str,
-        value: impl Into<Bytes>,
-        options: WriteOptions,
-        condition: Condition,
-    ) -> Result<CasOutcome, ClientError> {
-        self.wait(self.client()?.put(key, value, options, condition))?
-    }
-
-    /// Returns the size, version and attributes of `key`'s object. See [`crate::StarClient::stat`].
-    pub fn stat(&self, key: &str) -> Result<Option<ObjectInfo>, ClientError> {
-        self.wait(self.client()?.stat(key))?
-    }
-
-    /// Lists objects with their descriptions. See [`crate::StarClient::scan`].
-    pub fn scan(&self, prefix: &str, delimiter: &str, after: Option<&str>, limit: u32) -> Result<Listing, ClientError> {
-        self.wait(self.client()?.scan(prefix, delimiter, after, limit))?
-    }
-
-    /// Deletes all objects whose keys begin with `prefix`. See [`crate::StarClient::delete_prefix`].
-    pub fn delete_prefix(&self, prefix: &str) -> Result<u64, ClientError> {
-        self.wait(self.client()?.delete_prefix(prefix))?
-    }
-
-    /// Returns a writer that stores a stream of any length. See [`crate::StarClient::writer`].
-    pub fn writer(&self, key: &str, options: WriteOptions) -> Result<BlockingWriter, ClientError> {
-        let this = self.here()?;
-        Ok(BlockingWriter(Driven::new(this.client.writer(key, options), &this.runtime)))
-    }
-
-    /// Returns a reader of a range of `key`'s object. See [`crate::StarClient::reader`].
-    pub fn reader(&self, key: &str, range: impl Into<ByteRange>) -> Result<Option<BlockingReader>, ClientError> {
-        let this = self.here()?;
-        let reader = this.runtime.block_on(this.client.reader(key, range))?;
-        reader.map(|reader| BlockingReader::new(reader, &this.runtime)).transpose()
-    }
-
-    /// Returns a reader of a range of a known version. See [`crate::StarClient::reader_of_version`].
-    pub fn reader_of_version(
-        &self,
-        key: &str,
-        version: Version,
-        range: impl Into<ByteRange>,
-    ) -> Result<BlockingReader, ClientError> {
-        let this = self.here()?;
-        BlockingReader::new(this.runtime.block_on(this.client.reader_of_version(key, version, range))?, &this.runtime)
-    }
-}
+use super::runtime::Runtime;
+use crate::{CasOutcome, ClientError, ObjectReader, ObjectWriter};
 
 /// An async stream, and the thread that runs its tasks between calls: the transfers of chunks, and the renewals of its hold.
 #[derive(Debug)]
@@ -125,11 +72,15 @@ impl<T> Drop for Driven<T> {
     }
 }
 
-/// Writes one object as a stream, from [`BlockingClient::writer`]. See [`ObjectWriter`]: nothing is visible before [`Self::commit`].
+/// Writes one object as a stream, from [`BlockingClient::writer`](super::BlockingClient::writer). See [`ObjectWriter`]: nothing is visible before [`Self::commit`].
 #[derive(Debug)]
 pub struct BlockingWriter(Driven<ObjectWriter>);
 
 impl BlockingWriter {
+    pub(super) fn new(writer: ObjectWriter, runtime: &Arc<Runtime>) -> Self {
+        Self(Driven::new(writer, runtime))
+    }
+
     /// Returns the options, which may change until the commit.
     pub fn options_mut(&mut self) -> &mut WriteOptions {
         self.0.stream.as_mut().expect("the stream exists until it is consumed").options_mut()
@@ -164,12 +115,12 @@ impl io::Write for BlockingWriter {
     }
 }
 
-/// Reads a range of one version of an object as a stream, from [`BlockingClient::reader`]. See [`ObjectReader`].
+/// Reads a range of one version of an object as a stream, from [`BlockingClient::reader`](super::BlockingClient::reader). See [`ObjectReader`].
 #[derive(Debug)]
 pub struct BlockingReader(Driven<ObjectReader>);
 
 impl BlockingReader {
-    fn new(reader: ObjectReader, runtime: &Arc<Runtime>) -> Result<Self, ClientError> {
+    pub(super) fn new(reader: ObjectReader, runtime: &Arc<Runtime>) -> Result<Self, ClientError> {
         let mut driven = Driven::new(reader, runtime);
         if driven.stream().has_tasks() {
             driven.start_thread()?;

@@ -28,7 +28,7 @@ pub(super) const STALL_MIN: Duration = Duration::from_secs(10);
 /// One sync of a whole large file would look like a stall.
 const SYNC_EVERY_BYTES: u64 = 256 << 20;
 
-/// The result of [`Cache::claim`].
+/// The result of [`claim`].
 pub(super) enum Claim {
     Complete(CachedFile),
     /// Another process or thread is writing the file.
@@ -36,38 +36,36 @@ pub(super) enum Claim {
     Granted(Box<Download>),
 }
 
-impl Cache {
-    /// Returns the file, or else the right to write it. A download that has not written for `stall` is no longer waited for.
-    pub(super) fn claim(&self, entry: Entry, stall: Duration) -> io::Result<Claim> {
-        let directory = Directory::create(&self.directory)?;
-        let locked = directory.lock()?;
-        if let Some(file) = entry.open(&locked)? {
-            return Ok(Claim::Complete(file));
-        }
-        // A stalled download keeps its file. It may only be slow, and whichever ends first counts.
-        let mut attempt = 0;
-        let path = loop {
-            let path = locked.downloads().join(format!("{}.{attempt}", entry.name()));
-            if !is_in_use(&path)? {
-                break path;
-            }
-            if has_changed_within(&path, stall)? {
-                return Ok(Claim::Busy);
-            }
-            attempt += 1;
-        };
-        if getrlimit(Resource::Fsize).current.is_some_and(|limit| entry.size > limit) {
-            return Err(io::Error::other("an object exceeds this process's limit for the size of files (ulimit -f)"));
-        }
-        // These are a killed download, and a file that somebody has changed.
-        unless_missing(fs::remove_file(&path))?;
-        unless_missing(fs::remove_file(entry.path(&locked)))?;
-        eviction::reserve(&locked, entry.size, self.bytes_max)?;
-        let download = Download::create(directory.clone(), path, entry)?;
-        drop(locked);
-        download.allocate()?;
-        Ok(Claim::Granted(Box::new(download)))
+/// Returns the file, or else the right to write it. A download that has not written for `stall` is no longer waited for.
+pub(super) fn claim(cache: &Cache, entry: Entry, stall: Duration) -> io::Result<Claim> {
+    let directory = Directory::create(&cache.directory)?;
+    let locked = directory.lock()?;
+    if let Some(file) = entry.open(&locked)? {
+        return Ok(Claim::Complete(file));
     }
+    // A stalled download keeps its file. It may only be slow, and whichever ends first counts.
+    let mut attempt = 0;
+    let path = loop {
+        let path = locked.downloads().join(format!("{}.{attempt}", entry.name()));
+        if !is_in_use(&path)? {
+            break path;
+        }
+        if has_changed_within(&path, stall)? {
+            return Ok(Claim::Busy);
+        }
+        attempt += 1;
+    };
+    if getrlimit(Resource::Fsize).current.is_some_and(|limit| entry.size > limit) {
+        return Err(io::Error::other("an object exceeds this process's limit for the size of files (ulimit -f)"));
+    }
+    // These are a killed download, and a file that somebody has changed.
+    unless_missing(fs::remove_file(&path))?;
+    unless_missing(fs::remove_file(entry.path(&locked)))?;
+    eviction::reserve(&locked, entry.size, cache.bytes_max)?;
+    let download = Download::create(directory.clone(), path, entry)?;
+    drop(locked);
+    download.allocate()?;
+    Ok(Claim::Granted(Box::new(download)))
 }
 
 fn has_changed_within(path: &Path, limit: Duration) -> io::Result<bool> {

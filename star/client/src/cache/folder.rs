@@ -14,9 +14,9 @@ use star_core::{collections::Set, hex::hex, object::CHUNK_BYTES};
 use star_objstore::{FileMapping, map_immutable};
 
 use super::{
-    Cache, CacheError,
+    Cache,
     directory::{Directory, Locked, is_in_use, pause, unless_missing},
-    download::{Claim, POLL_INTERVAL, STALL_MIN},
+    download::{Claim, POLL_INTERVAL, STALL_MIN, claim},
     entry::{CachedFile, Entry, sha256, wall_time},
     held_file::HeldFile,
 };
@@ -68,56 +68,50 @@ impl Folder {
     }
 }
 
-impl Cache {
-    /// Returns a folder with these files. It blocks while it writes those that the cache lacks.
-    #[doc(hidden)]
-    pub fn folder(&self, files: &[FolderFile<'_>]) -> Result<Folder, CacheError> {
-        self.with_directory(|directory| {
-            // The mappings keep the files until they are linked.
-            let mut stored = Vec::new();
-            for file in files {
-                let cached = self.store(directory, file)?;
-                if file.is_executable {
-                    fs::set_permissions(cached.entry().path(directory), Permissions::from_mode(0o500))?;
-                }
-                stored.push((relative_path(file.path)?, cached));
-            }
-            stored.sort_by_key(|(path, _)| *path);
-            let links: Vec<(&Path, Entry)> = stored.iter().map(|(path, file)| (*path, file.entry())).collect();
-            let listing: Vec<_> = links.iter().map(|(path, entry)| (path, entry.name())).collect();
-            let name = hex(&sha256(&serde_json::to_vec(&listing)?)[..16]);
-            let locked = directory.lock()?;
-            let root = root_without_additions(&locked, &name, &links)?;
-            // A kill or a power cut can leave any part of a folder.
-            let is_linked = |(path, entry): &(&Path, Entry)| {
-                fs::symlink_metadata(root.join(FILES).join(path)).is_ok_and(|found| entry.matches(&found))
-            };
-            if !root.join(LOCK).exists() || !links.iter().all(is_linked) {
-                remove_unused(&locked, UNUSED_FOLDERS_MAX)?;
-                build(&locked, &root, &links)?;
-            }
-            Folder::open(&root)
-        })
-        .inspect_err(|error| self.warn_once(error))
-    }
-
-    /// Returns the cached file with these bytes, which it writes if necessary.
-    fn store(&self, directory: &Directory, file: &FolderFile<'_>) -> io::Result<CachedFile> {
-        let by_content = || Entry::by_content(file.bytes, file.is_executable);
-        let entry = file.cached.map_or_else(by_content, CachedFile::entry);
-        if let Some(found) = entry.open(directory)? {
-            return Ok(found);
+/// Returns a folder with these files, and writes those that the cache lacks.
+pub(super) fn create(cache: &Cache, directory: &Directory, files: &[FolderFile<'_>]) -> io::Result<Folder> {
+    // The mappings keep the files until they are linked.
+    let mut stored = Vec::new();
+    for file in files {
+        let cached = store(cache, directory, file)?;
+        if file.is_executable {
+            fs::set_permissions(cached.entry().path(directory), Permissions::from_mode(0o500))?;
         }
-        // Its file may have been overwritten, so a description no longer identifies the bytes.
-        let entry = if file.cached.is_some() { by_content() } else { entry };
-        loop {
-            match self.claim(entry, STALL_MIN)? {
-                Claim::Complete(found) => return Ok(found),
-                Claim::Busy => pause(POLL_INTERVAL),
-                Claim::Granted(mut download) => {
-                    file.bytes.chunks(CHUNK_BYTES).try_for_each(|part| download.write(part))?;
-                    return download.finish();
-                }
+        stored.push((relative_path(file.path)?, cached));
+    }
+    stored.sort_by_key(|(path, _)| *path);
+    let links: Vec<(&Path, Entry)> = stored.iter().map(|(path, file)| (*path, file.entry())).collect();
+    let listing: Vec<_> = links.iter().map(|(path, entry)| (path, entry.name())).collect();
+    let name = hex(&sha256(&serde_json::to_vec(&listing)?)[..16]);
+    let locked = directory.lock()?;
+    let root = root_without_additions(&locked, &name, &links)?;
+    // A kill or a power cut can leave any part of a folder.
+    let is_linked = |(path, entry): &(&Path, Entry)| {
+        fs::symlink_metadata(root.join(FILES).join(path)).is_ok_and(|found| entry.matches(&found))
+    };
+    if !root.join(LOCK).exists() || !links.iter().all(is_linked) {
+        remove_unused(&locked, UNUSED_FOLDERS_MAX)?;
+        build(&locked, &root, &links)?;
+    }
+    Folder::open(&root)
+}
+
+/// Returns the cached file with these bytes, which it writes if necessary.
+fn store(cache: &Cache, directory: &Directory, file: &FolderFile<'_>) -> io::Result<CachedFile> {
+    let by_content = || Entry::by_content(file.bytes, file.is_executable);
+    let entry = file.cached.map_or_else(by_content, CachedFile::entry);
+    if let Some(found) = entry.open(directory)? {
+        return Ok(found);
+    }
+    // Its file may have been overwritten, so a description no longer identifies the bytes.
+    let entry = if file.cached.is_some() { by_content() } else { entry };
+    loop {
+        match claim(cache, entry, STALL_MIN)? {
+            Claim::Complete(found) => return Ok(found),
+            Claim::Busy => pause(POLL_INTERVAL),
+            Claim::Granted(mut download) => {
+                file.bytes.chunks(CHUNK_BYTES).try_for_each(|part| download.write(part))?;
+                return download.finish();
             }
         }
     }

@@ -15,7 +15,7 @@ use tokio::{task::spawn_blocking, time::sleep};
 use super::{
     Cache,
     directory::Directory,
-    download::{Claim, Download, POLL_INTERVAL, STALL_MIN},
+    download::{Claim, Download, POLL_INTERVAL, STALL_MIN, claim},
     entry::{CachedFile, Entry},
 };
 use crate::{ClientError, Object, ObjectReader, ObjectRef, StarClient, mapped::LocalRead, objects::replaced};
@@ -207,7 +207,7 @@ impl StarClient {
         let stall = self.inner.options.give_up_after.max(STALL_MIN);
         loop {
             let cache = cache.clone();
-            match blocking(move || cache.claim(entry, stall)).await? {
+            match blocking(move || claim(&cache, entry, stall)).await? {
                 Claim::Complete(file) => return Ok(file),
                 Claim::Busy => sleep(POLL_INTERVAL).await,
                 Claim::Granted(download) => return self.download(key, head, download).await,
