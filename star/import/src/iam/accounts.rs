@@ -22,62 +22,35 @@ const STATEMENTS_MAX: usize = 1000;
 const ENABLE: &str = "so its key has expired. `star keys edit NAME --expires never` enables it";
 const LDAP: &str = "the export shows LDAP, with which MinIO refuses its own users. If LDAP is off, pass --ldap-is-off";
 
-impl Export {
-    /// Translates all accounts. `root` is the name of `MinIO`'s root user, which the export lacks. Disabled accounts expire at `now_ms`.
-    ///
-    /// With LDAP, `MinIO` refuses its own users and their service accounts, but still exports them. Those are skipped.
-    pub fn translate(&self, root: Option<&str>, now_ms: u64) -> Vec<Account> {
-        let mut directory =
-            Directory { export: self, policies: BTreeMap::new(), groups: BTreeMap::new(), root, now_ms };
-        for (name, policy) in &self.policies {
-            directory.policies.insert(name.as_str(), Statement::parse_all(policy, &format!("the policy {name:?}")));
+/// Implements [`Export::translate`].
+pub(super) fn translate(export: &Export, root: Option<&str>, now_ms: u64) -> Vec<Account> {
+    let mut directory = Directory { export, policies: BTreeMap::new(), groups: BTreeMap::new(), root, now_ms };
+    for (name, policy) in &export.policies {
+        directory.policies.insert(name.as_str(), Statement::parse_all(policy, &format!("the policy {name:?}")));
+    }
+    for (name, group) in &export.groups {
+        for member in group.members.iter().flatten() {
+            directory.groups.entry(member.as_str()).or_default().push(name.as_str());
         }
-        for (name, group) in &self.groups {
-            for member in group.members.iter().flatten() {
-                directory.groups.entry(member.as_str()).or_default().push(name.as_str());
-            }
+    }
+    let users = export.users.iter().map(|(id, user)| account(id, |remarks| directory.user_key(id, user, remarks)));
+    let services = export.service_accounts.iter();
+    let services = services.map(|(id, it)| account(id, |remarks| directory.service_key(id, it, remarks)));
+    let mut accounts: Vec<_> = users.chain(services).collect();
+    if export.uses_ldap {
+        for account in accounts.iter_mut().filter(|account| is_local(export, &account.id)) {
+            account.key = None;
+            account.is_refused = true;
+            account.remarks = Remarks { problems: BTreeSet::from([LDAP.to_owned()]), warnings: BTreeSet::new() };
         }
-        let users = self.users.iter().map(|(id, user)| account(id, |remarks| directory.user_key(id, user, remarks)));
-        let services = self.service_accounts.iter();
-        let services = services.map(|(id, it)| account(id, |remarks| directory.service_key(id, it, remarks)));
-        let mut accounts: Vec<_> = users.chain(services).collect();
-        if self.uses_ldap {
-            for account in accounts.iter_mut().filter(|account| self.is_local(&account.id)) {
-                account.key = None;
-                account.is_refused = true;
-                account.remarks = Remarks { problems: BTreeSet::from([LDAP.to_owned()]), warnings: BTreeSet::new() };
-            }
-        }
-        accounts
     }
+    accounts
+}
 
-    /// Returns whether an account is one of `MinIO`'s own users, or belongs to one.
-    fn is_local(&self, id: &str) -> bool {
-        let service = self.service_accounts.get(id).filter(|service| !has_claim(service, "ldapUser"));
-        self.users.contains_key(id) || service.is_some_and(|service| self.users.contains_key(&service.parent))
-    }
-
-    /// Returns whether the export has traces of LDAP: a service account of its users, or a policy for a distinguished name.
-    pub(super) fn shows_ldap(&self) -> bool {
-        // The name of an OpenID user is in base64, where `=` can only be the end.
-        let is_distinguished = |name: &String| {
-            let is_pair = |part: &str| part.split_once('=').is_some_and(|(_, it)| !it.trim_matches('=').is_empty());
-            name.split(',').any(is_pair) && !self.users.contains_key(name) && !self.groups.contains_key(name)
-        };
-        let mappings = [&self.external_mappings, &self.external_group_mappings, &self.group_mappings];
-        mappings.into_iter().flat_map(BTreeMap::keys).any(is_distinguished)
-            || self.service_accounts.values().any(|service| has_claim(service, "ldapUser"))
-    }
-
-    /// Treats the traces of LDAP as remains, which `MinIO` keeps after LDAP is turned off.
-    pub fn ignore_ldap(&mut self) {
-        self.uses_ldap = false;
-    }
-
-    /// Returns how many users of LDAP or `OpenID` have policies. They have no secret, so they get no key.
-    pub fn external_users(&self) -> usize {
-        self.external_mappings.len()
-    }
+/// Returns whether an account is one of `MinIO`'s own users, or belongs to one.
+fn is_local(export: &Export, id: &str) -> bool {
+    let service = export.service_accounts.get(id).filter(|service| !has_claim(service, "ldapUser"));
+    export.users.contains_key(id) || service.is_some_and(|service| export.users.contains_key(&service.parent))
 }
 
 fn account(id: &str, translate: impl FnOnce(&mut Remarks) -> Result<KeyRecord, String>) -> Account {
@@ -251,7 +224,7 @@ impl<'a> Directory<'a> {
     }
 }
 
-fn has_claim(service: &ServiceAccount, name: &str) -> bool {
+pub(super) fn has_claim(service: &ServiceAccount, name: &str) -> bool {
     service.claims.as_ref().is_some_and(|claims| claims.contains_key(name))
 }
 

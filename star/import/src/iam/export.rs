@@ -13,6 +13,11 @@ use serde_json::Value;
 use star_core::{bounded, security::Secret};
 use zip::{ZipArchive, result::ZipError};
 
+use super::{
+    Account,
+    accounts::{self, has_claim},
+};
+
 /// The limit for the archive, and for each file in it.
 const BYTES_MAX: usize = 16 << 20;
 /// Bounds the time of the translation. The keys' document has space for fewer.
@@ -192,6 +197,35 @@ impl Export {
         };
         export.uses_ldap = export.shows_ldap();
         Ok(export)
+    }
+
+    /// Translates all accounts. `root` is the name of `MinIO`'s root user, which the export lacks. Disabled accounts expire at `now_ms`.
+    ///
+    /// With LDAP, `MinIO` refuses its own users and their service accounts, but still exports them. Those are skipped.
+    pub fn translate(&self, root: Option<&str>, now_ms: u64) -> Vec<Account> {
+        accounts::translate(self, root, now_ms)
+    }
+
+    /// Returns whether the export has traces of LDAP: a service account of its users, or a policy for a distinguished name.
+    fn shows_ldap(&self) -> bool {
+        // The name of an OpenID user is in base64, where `=` can only be the end.
+        let is_distinguished = |name: &String| {
+            let is_pair = |part: &str| part.split_once('=').is_some_and(|(_, it)| !it.trim_matches('=').is_empty());
+            name.split(',').any(is_pair) && !self.users.contains_key(name) && !self.groups.contains_key(name)
+        };
+        let mappings = [&self.external_mappings, &self.external_group_mappings, &self.group_mappings];
+        mappings.into_iter().flat_map(BTreeMap::keys).any(is_distinguished)
+            || self.service_accounts.values().any(|service| has_claim(service, "ldapUser"))
+    }
+
+    /// Treats the traces of LDAP as remains, which `MinIO` keeps after LDAP is turned off.
+    pub fn ignore_ldap(&mut self) {
+        self.uses_ldap = false;
+    }
+
+    /// Returns how many users of LDAP or `OpenID` have policies. They have no secret, so they get no key.
+    pub fn external_users(&self) -> usize {
+        self.external_mappings.len()
     }
 }
 

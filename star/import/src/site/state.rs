@@ -1,4 +1,4 @@
-//! Reads the buckets of a cluster.
+//! The buckets and keys of a cluster, read from it and written as a file.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,11 +15,16 @@ use star_s3::{
 };
 
 use super::{
-    Site, documents,
+    SINGLE_KEY, Site, documents,
     field::{Field, Settings},
+    plan_keys,
+    print::{fields, key, setting},
     run::request,
 };
 use crate::settings::Document;
+
+const HEADER: &str = "# The buckets and keys of a Star cluster, for `star apply`. Secrets are omitted.\n\
+    # On another cluster, a key gets a new secret unless you add secret_file or secret_env.";
 
 /// The buckets and keys of a cluster.
 #[derive(Debug, Default)]
@@ -55,6 +60,30 @@ impl State {
             }
         }
         Ok(())
+    }
+
+    /// Returns the buckets and keys as JSON, with the fields of the file. Policies are objects, and secrets are omitted.
+    pub fn to_json(&self) -> Value {
+        let buckets = self.buckets.iter().map(|(name, settings)| {
+            (name.clone(), settings.iter().map(|(field, value)| (field.name(), value.clone())).collect::<Value>())
+        });
+        let mut keys: Vec<_> = self.keys.iter().filter(|key| key.name != SINGLE_KEY).collect();
+        keys.sort_by(|one, other| one.name.cmp(&other.name));
+        let keys = keys.into_iter().map(|key| (key.name.clone(), plan_keys::describe(key)));
+        [("buckets", buckets.collect::<Value>()), ("keys", keys.collect())].into_iter().collect()
+    }
+
+    /// Returns a file that has no difference to this state, without a final line break.
+    pub fn print(&self) -> String {
+        let mut lines = vec![HEADER.to_owned()];
+        let all = self.to_json();
+        for (kind, tables) in fields(&all) {
+            for (name, table) in fields(tables) {
+                lines.push(format!("\n[{kind}.{}]", key(name)));
+                lines.extend(fields(table).map(|(name, value)| format!("{name} = {}", setting(name, value))));
+            }
+        }
+        lines.join("\n")
     }
 }
 

@@ -7,13 +7,19 @@ mod object;
 
 use std::{cell::Cell, path::PathBuf, rc::Rc, time::Duration};
 
-use hyper::HeaderMap;
-use star_core::{bounded::json, security::Secret};
+use chrono::DateTime;
+use hyper::{HeaderMap, StatusCode};
+use star_core::{Clock, bounded::json, security::Secret};
 pub(crate) use star_s3::remote::header;
-use star_s3::remote::{
-    self, Client, ClientOptions, DEFAULT_REGION, Element, Endpoint, FailedAttempt, Request, RequestError, Response,
-    SigningKey, expect_root,
+use star_s3::{
+    import::Version,
+    remote::{
+        self, Client, ClientOptions, DEFAULT_REGION, Element, Endpoint, FailedAttempt, Method, Request, RequestError,
+        Response, SigningKey, expect_root,
+    },
 };
+
+use self::object::{check_texts, unquote};
 
 pub use self::error::SourceError;
 pub(crate) use self::{
@@ -21,6 +27,9 @@ pub(crate) use self::{
     listing::{KEY_VERSIONS_MAX, Listed, Listing},
     object::{Download, SourceObject},
 };
+
+/// The content types with which clients mark a folder.
+const FOLDER_TYPES: [&str; 2] = ["httpd/unix-directory", "application/x-directory"];
 
 type Result<T, E = SourceError> = std::result::Result<T, E>;
 
@@ -197,5 +206,67 @@ impl Source {
     /// Returns a successful response, whose body is unread.
     async fn send(&self, request: &Request<'_>) -> Result<Response> {
         Ok(self.client.send(request).await?)
+    }
+
+    /// Describes a version, or else the current one. Returns `None` if the source shows neither an object nor a delete marker.
+    pub(crate) async fn stat(&self, bucket: &str, key: &str, id: Option<&str>) -> Result<Option<Version>> {
+        Ok(self.stat_with_headers(bucket, key, id).await?.map(|(version, _)| version))
+    }
+
+    pub(crate) async fn stat_with_headers(
+        &self,
+        bucket: &str,
+        key: &str,
+        id: Option<&str>,
+    ) -> Result<Option<(Version, HeaderMap)>> {
+        let mut request = Request { accepts_missing: true, ..Request::object(bucket, key) };
+        request.query.extend(id.map(|id| ("versionId", id.to_owned())));
+        match self.describe(&Request { method: Method::Head, ..request.clone() }).await? {
+            // SeaweedFS shows an object that is also a directory only to a GET.
+            None => self.describe(&request).await,
+            found => Ok(found),
+        }
+    }
+
+    /// Returns whether the body of an object begins to arrive.
+    pub(crate) async fn sends_bytes(&self, bucket: &str, key: &str) -> Result<bool> {
+        let request = Request::object(bucket, key);
+        Ok(matches!(self.send(&request).await?.next().await, Ok(Some(_))))
+    }
+
+    /// Returns whether a response is about a directory of `SeaweedFS`, which it serves like an empty object.
+    pub(crate) fn is_directory(&self, key: &str, headers: &HeaderMap) -> bool {
+        let etag = unquote(header(headers, "etag"));
+        let has_folder_type = FOLDER_TYPES.iter().any(|name| header(headers, "content-type").starts_with(name));
+        self.is_seaweedfs()
+            && header(headers, "content-length") == "0"
+            && ["", NULL_ID].contains(&header(headers, "x-amz-version-id"))
+            && (etag.is_empty() || etag.ends_with("-0") || has_folder_type && !key.ends_with('/'))
+    }
+
+    async fn describe(&self, request: &Request<'_>) -> Result<Option<(Version, HeaderMap)>> {
+        let mut response = match self.send(request).await {
+            // The version is a delete marker.
+            Err(error) if error.status() == 405 => return Ok(None),
+            response => response?,
+        };
+        if response.status == StatusCode::NOT_FOUND {
+            // The connection can be used again once the error is read.
+            response.read_all().await.ok();
+        }
+        let text = |name| header(&response.headers, name);
+        let mut version = Version { is_marker: response.status == StatusCode::NOT_FOUND, ..Version::default() };
+        if version.is_marker && text("x-amz-delete-marker") != "true" {
+            return Ok(None);
+        }
+        Some(text("x-amz-version-id")).filter(|id| !id.is_empty()).unwrap_or(NULL_ID).clone_into(&mut version.id);
+        let time = DateTime::parse_from_rfc2822(text("last-modified"));
+        version.modified_ms = time.map_or_else(|_| Clock.unix_ms(), |time| time.timestamp_millis().max(0) as u64);
+        if !version.is_marker {
+            unquote(text("etag")).clone_into(&mut version.etag);
+            let size = text("content-length").parse();
+            version.size = size.map_err(|_| SourceError::Invalid("an object has no Content-Length".to_owned()))?;
+        }
+        Ok(Some((check_texts(version)?, std::mem::take(&mut response.headers))))
     }
 }

@@ -3,10 +3,8 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use chrono::DateTime;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use hyper::{HeaderMap, StatusCode};
-use star_core::Clock;
 use star_s3::{
     import::{Element, Version},
     remote::{Method, RequestError, Retries},
@@ -16,8 +14,6 @@ use super::{NULL_ID, Request, Response, Result, Source, SourceError, expect_root
 use crate::{Failure, acl};
 
 const PART_REQUESTS_IN_FLIGHT: usize = 4;
-/// The content types with which clients mark a folder.
-const FOLDER_TYPES: [&str; 2] = ["httpd/unix-directory", "application/x-directory"];
 
 pub(super) fn unquote(etag: &str) -> &str {
     etag.trim().trim_start_matches("W/").trim_matches('"')
@@ -30,70 +26,6 @@ pub(super) fn check_texts(version: Version) -> Result<Version> {
         return Ok(version);
     }
     Err(SourceError::Invalid("it has a version id or an ETag that no header can have".to_owned()))
-}
-
-impl Source {
-    /// Describes a version, or else the current one. Returns `None` if the source shows neither an object nor a delete marker.
-    pub(crate) async fn stat(&self, bucket: &str, key: &str, id: Option<&str>) -> Result<Option<Version>> {
-        Ok(self.stat_with_headers(bucket, key, id).await?.map(|(version, _)| version))
-    }
-
-    pub(crate) async fn stat_with_headers(
-        &self,
-        bucket: &str,
-        key: &str,
-        id: Option<&str>,
-    ) -> Result<Option<(Version, HeaderMap)>> {
-        let mut request = Request { accepts_missing: true, ..Request::object(bucket, key) };
-        request.query.extend(id.map(|id| ("versionId", id.to_owned())));
-        match self.describe(&Request { method: Method::Head, ..request.clone() }).await? {
-            // SeaweedFS shows an object that is also a directory only to a GET.
-            None => self.describe(&request).await,
-            found => Ok(found),
-        }
-    }
-
-    /// Returns whether the body of an object begins to arrive.
-    pub(crate) async fn sends_bytes(&self, bucket: &str, key: &str) -> Result<bool> {
-        let request = Request::object(bucket, key);
-        Ok(matches!(self.send(&request).await?.next().await, Ok(Some(_))))
-    }
-
-    /// Returns whether a response is about a directory of `SeaweedFS`, which it serves like an empty object.
-    pub(crate) fn is_directory(&self, key: &str, headers: &HeaderMap) -> bool {
-        let etag = unquote(header(headers, "etag"));
-        let has_folder_type = FOLDER_TYPES.iter().any(|name| header(headers, "content-type").starts_with(name));
-        self.is_seaweedfs()
-            && header(headers, "content-length") == "0"
-            && ["", NULL_ID].contains(&header(headers, "x-amz-version-id"))
-            && (etag.is_empty() || etag.ends_with("-0") || has_folder_type && !key.ends_with('/'))
-    }
-
-    async fn describe(&self, request: &Request<'_>) -> Result<Option<(Version, HeaderMap)>> {
-        let mut response = match self.send(request).await {
-            // The version is a delete marker.
-            Err(error) if error.status() == 405 => return Ok(None),
-            response => response?,
-        };
-        if response.status == StatusCode::NOT_FOUND {
-            // The connection can be used again once the error is read.
-            response.read_all().await.ok();
-        }
-        let text = |name| header(&response.headers, name);
-        let mut version = Version { is_marker: response.status == StatusCode::NOT_FOUND, ..Version::default() };
-        if version.is_marker && text("x-amz-delete-marker") != "true" {
-            return Ok(None);
-        }
-        Some(text("x-amz-version-id")).filter(|id| !id.is_empty()).unwrap_or(NULL_ID).clone_into(&mut version.id);
-        let time = DateTime::parse_from_rfc2822(text("last-modified"));
-        version.modified_ms = time.map_or_else(|_| Clock.unix_ms(), |time| time.timestamp_millis().max(0) as u64);
-        if !version.is_marker {
-            unquote(text("etag")).clone_into(&mut version.etag);
-            let size = text("content-length").parse();
-            version.size = size.map_err(|_| SourceError::Invalid("an object has no Content-Length".to_owned()))?;
-        }
-        Ok(Some((check_texts(version)?, std::mem::take(&mut response.headers))))
-    }
 }
 
 /// A version as the source has listed it.
