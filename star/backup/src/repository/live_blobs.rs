@@ -7,7 +7,6 @@ use star_core::{collections::Set, planted::is_planted};
 use super::{
     Result,
     format::{Blob, Digest, PACK_BLOBS_MAX, PackId, RunRecord},
-    names::PackName,
     packs::Packs,
 };
 
@@ -67,24 +66,5 @@ impl LiveBlobs {
 
     fn add(&mut self, blob: &Blob) {
         self.packs.entry(blob.pack).or_default().insert(blob.number, blob.digest);
-    }
-}
-
-impl Packs {
-    /// Reads a whole file. Returns those of the `live` blobs that it has, and whether every byte of it is intact.
-    pub(super) fn check(&self, name: PackName, live: &BlobSet) -> Result<(BlobSet, bool)> {
-        let mut found = BlobSet::default();
-        let is_intact = self.scan(name, |first, blobs| {
-            for (number, bytes) in
-                (first..).zip(blobs).filter(|(number, bytes)| live.contains(*number) && !bytes.is_empty())
-            {
-                found.insert(number, self.digest(&bytes));
-            }
-        })?;
-        // The sum cannot show which blob differs.
-        if found.count == live.count && found != *live {
-            return Ok((BlobSet::default(), false));
-        }
-        Ok((found, is_intact))
     }
 }

@@ -14,6 +14,7 @@ use super::{
     Repository, RepositoryError, Result,
     cipher::PLAIN_BYTES_MAX,
     format::{Blob, Digest, PackId},
+    live_blobs::BlobSet,
     names::{DAMAGE, PACKS, PackName, damaged_pack},
     pack::{Table, TableCopy},
     parallel::{self, REQUESTS_IN_FLIGHT},
@@ -115,7 +116,7 @@ impl Packs {
         self.damaged.lock().insert(pack);
     }
 
-    pub(super) fn digest(&self, bytes: &[u8]) -> Digest {
+    fn digest(&self, bytes: &[u8]) -> Digest {
         self.repository.cipher.digest(bytes)
     }
 
@@ -264,5 +265,22 @@ impl Packs {
             }
         }
         Ok(())
+    }
+
+    /// Reads a whole file. Returns those of the `live` blobs that it has, and whether every byte of it is intact.
+    pub(super) fn check(&self, name: PackName, live: &BlobSet) -> Result<(BlobSet, bool)> {
+        let mut found = BlobSet::default();
+        let is_intact = self.scan(name, |first, blobs| {
+            for (number, bytes) in
+                (first..).zip(blobs).filter(|(number, bytes)| live.contains(*number) && !bytes.is_empty())
+            {
+                found.insert(number, self.digest(&bytes));
+            }
+        })?;
+        // The sum cannot show which blob differs.
+        if found.count == live.count && found != *live {
+            return Ok((BlobSet::default(), false));
+        }
+        Ok((found, is_intact))
     }
 }

@@ -2,16 +2,26 @@
 
 use bytes::Bytes;
 use star_client::{
-    Attributes, CasOutcome, Condition, ErrorCode, Expiry, ObjectInfo, ObjectReader, StarClient, Version, WriteOptions,
+    Attributes, CasOutcome, ClientError, Condition, ErrorCode, Expiry, ObjectInfo, ObjectReader, StarClient, Version,
+    WriteOptions,
 };
-use star_core::object::{CHUNK_BYTES, is_system};
+use star_core::{
+    Key, RequestId,
+    message::{ChunkId, ObjectRequest, ResponseBody},
+    object::{CHUNK_BYTES, Run, RunId, is_system},
+    session::random_number,
+};
 use star_s3::{
     S3Error,
-    restore::{Merger, NoncurrentVersion, Plan, relocate, remove_receipt},
+    restore::{Merger, NoncurrentVersion, Plan, relocate, remove_receipt, stored_etag},
 };
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::{Status, Value, sharing::Original, source::fetch_all};
 use crate::{Error, fetch::is_damaged};
+
+/// From this size on, the S3 gateway stores a body in chunks.
+const SHARED_BYTES_MIN: u64 = 512 << 10;
 
 /// When an object is written. Under every rule, it replaces a damaged object of the same version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -93,7 +103,7 @@ pub(super) fn is_same_description(one: &ObjectInfo, other: &ObjectInfo) -> bool 
 }
 
 /// Returns whether an object has neither attributes nor an expiry time, so that it can be stored as by a SET.
-pub(super) fn is_plain(info: &ObjectInfo) -> bool {
+fn is_plain(info: &ObjectInfo) -> bool {
     info.expires_ms.is_none() && info.attributes == Attributes::default()
 }
 
@@ -321,9 +331,107 @@ impl Target {
             }
         }
     }
+
+    /// Returns whether an object is stored in chunks, which others can share.
+    pub(super) fn is_shareable(&self, info: &ObjectInfo) -> bool {
+        !self.is_one_write(info) || info.size >= SHARED_BYTES_MIN && !is_plain(info)
+    }
+
+    /// Returns a number that objects have in common if they may have shared chunks. `first` is the beginning of the value.
+    ///
+    /// The entity tag or the metadata tell apart the revisions of a file that begin alike, such as a model's weights.
+    pub(super) fn fingerprint(&self, Wanted { key, info, .. }: &Wanted, first: &[u8]) -> u64 {
+        let label = stored_etag(info).unwrap_or_else(|| format!("{:?}", info.attributes.metadata));
+        let star = Key::new(key.as_str()).star(self.stars).0;
+        // The length of a source's first piece varies.
+        let seed = xxh3_64(&first[..first.len().min(64 << 10)]);
+        xxh3_64_with_seed(format!("{star} {} {label}", info.size).as_bytes(), seed)
+    }
+
+    /// Reads the content that a small object is a copy of. Returns `None` if it is missing or unreadable.
+    pub(super) async fn read_content(&self, key: String, copy: &ObjectInfo) -> Option<(Original, Bytes)> {
+        let reader = self.open_content(&key, copy).await?;
+        let original = Original::Intact(key, reader.info().version);
+        Some((original, reader.read_all().await.ok()?))
+    }
+
+    async fn open_content(&self, key: &str, copy: &ObjectInfo) -> Option<ObjectReader> {
+        self.open_of_size(key, copy.size).await.filter(|reader| stored_etag(reader.info()) == stored_etag(copy))
+    }
+
+    /// After an error, the object is written from the source, which reports a failure of the cluster.
+    async fn open_of_size(&self, key: &str, size: u64) -> Option<ObjectReader> {
+        self.client.reader(key, ..).await.ok().flatten().filter(|reader| reader.info().size == size)
+    }
+
+    /// Returns an object that has the wanted bytes, after reading all of it. A damaged chunk must not be shared.
+    async fn find_original(&self, wanted: &Wanted, value: &impl Value) -> Result<Option<(String, Version)>, Error> {
+        match &wanted.original {
+            Original::Unknown => {}
+            Original::Intact(key, version) => return Ok(Some((key.clone(), *version))),
+            Original::Content(key) => {
+                let Some(mut reader) = self.open_content(key, &wanted.info).await else { return Ok(None) };
+                while let Ok(bytes) = reader.next_bytes().await {
+                    if bytes.is_none() {
+                        return Ok(Some((key.clone(), reader.info().version)));
+                    }
+                }
+            }
+            Original::Candidates(keys) => {
+                for key in keys {
+                    if let Some(reader) = self.open_of_size(key, wanted.info.size).await
+                        && let Some(Found::Equal(version)) = compare_bytes(reader, Some(value), false).await?
+                    {
+                        return Ok(Some((key.clone(), version)));
+                    }
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    /// Writes an object that references the chunks of its original. Returns `None` if it has none.
+    async fn share(
+        &self,
+        wanted: &Wanted,
+        value: &impl Value,
+        condition: Condition,
+    ) -> Result<Option<CasOutcome>, Error> {
+        let Some(original) = self.find_original(wanted, value).await? else { return Ok(None) };
+        let commit = async {
+            let staged = self.client.concatenate(&wanted.key, std::slice::from_ref(&original)).await?;
+            staged.commit(&wanted.key, write_options(&wanted.info), condition).await
+        };
+        unless_refused(commit.await, &[ErrorCode::Replaced, ErrorCode::Incomplete, ErrorCode::Damaged])
+    }
+
+    /// Writes a value as a run of one chunk. The client's writer does that only on a server's machine.
+    ///
+    /// The chunk has no hold. Returns `None` if the servers have deleted it before the head arrived, or have no space at this moment.
+    async fn write_run(
+        &self,
+        wanted: &Wanted,
+        value: Bytes,
+        condition: Condition,
+    ) -> Result<Option<CasOutcome>, Error> {
+        let key = Key::new(wanted.key.as_str());
+        let id = RunId::from(u128::from(random_number()) << 64 | u128::from(random_number()));
+        let runs = vec![Run::new(id, wanted.info.size, CHUNK_BYTES as u32)];
+        let write = async {
+            self.client.call(ChunkId::new(key.clone(), id, 0).put(value)).await?;
+            let options = write_options(&wanted.info);
+            let head = ObjectRequest::Put { key, options, runs, condition, request_id: RequestId::Unnamed };
+            Ok::<_, ClientError>(match self.client.call(head.into()).await?.body {
+                ResponseBody::Written { version } => Some(CasOutcome::Written(version)),
+                ResponseBody::Conflict { version } => Some(CasOutcome::Conflict(version)),
+                _ => None,
+            })
+        };
+        unless_refused(write.await, &[ErrorCode::Incomplete, ErrorCode::NoSpace]).map(Option::flatten)
+    }
 }
 
-pub(super) fn write_options(info: &ObjectInfo) -> WriteOptions {
+fn write_options(info: &ObjectInfo) -> WriteOptions {
     let mut options = WriteOptions::default();
     options.encoding = info.encoding;
     options.attributes = info.attributes.clone();
@@ -333,7 +441,7 @@ pub(super) fn write_options(info: &ObjectInfo) -> WriteOptions {
 }
 
 /// Compares one version with a value of its size. Without a value, it counts as different. Returns `None` if it was replaced meanwhile.
-pub(super) async fn compare_bytes(
+async fn compare_bytes(
     mut reader: ObjectReader,
     value: Option<&impl Value>,
     finds_damage: bool,
@@ -361,4 +469,11 @@ pub(super) async fn compare_bytes(
         }
     }
     Ok(Some(if is_equal { Found::Equal(version) } else { Found::Different(version) }))
+}
+
+fn unless_refused<T>(result: Result<T, ClientError>, codes: &[ErrorCode]) -> Result<Option<T>, Error> {
+    match result {
+        Err(error) if codes.iter().any(|code| error.has_code(*code)) => Ok(None),
+        result => Ok(Some(result?)),
+    }
 }
