@@ -5,6 +5,7 @@
 mod admission;
 pub mod backups;
 mod browser;
+mod cache;
 mod console;
 pub mod format;
 pub mod health;
@@ -13,7 +14,6 @@ mod listener;
 mod metrics;
 mod probes;
 mod program;
-mod snapshot;
 pub mod status;
 
 use std::{
@@ -29,10 +29,14 @@ use std::{
     time::Duration,
 };
 
+use bytes::Bytes;
 use hyper::StatusCode;
 use star_core::{
     Clock,
     config::Config,
+    message::{Local, ResponseBody, Wire, frame::FrameKind},
+    metrics::RequestMetrics,
+    network::TcpClient,
     planted::is_planted,
     security::{Credentials, KeyRecord, Keyring, Secret, Trust},
 };
@@ -41,17 +45,27 @@ use tokio::{runtime::Builder, sync::oneshot, task::LocalSet};
 pub use self::program::{KeyOperation, Program};
 use self::{
     backups::Backups,
+    cache::Cache,
     console::Console,
+    health::{Assessment, Level, judge},
     http::{Error, Request, Response},
     listener::Listener,
-    snapshot::Cache,
-    status::{ClusterStatus, buckets::Buckets},
+    status::{ClusterStatus, ServerLine, buckets::Buckets},
 };
 
 /// The default port of a machine's first server, and of `star up`.
 pub const SERVER_PORT: u16 = 9700;
 /// The default port of `star s3`. It lies above those of 64 servers.
 pub const GATEWAY_PORT: u16 = 9790;
+
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+
+const TEST_WRITES_CACHED_FOR: Duration = Duration::from_secs(1);
+
+/// The buckets take a scan, and a request or two for each.
+const BUCKETS_CACHED_FOR: Duration = Duration::from_secs(30);
+
+const BACKUPS_CACHED_FOR: Duration = Duration::from_secs(5);
 
 /// What a process shows on its admin port.
 pub struct Options {
@@ -274,5 +288,70 @@ impl State {
                 "[admin] console is off: this port has /metrics, /livez and /readyz",
             )),
         }
+    }
+
+    fn client(&self, addr: &str) -> TcpClient {
+        status::single_client(addr, REQUEST_TIMEOUT, &self.credentials())
+    }
+
+    /// Returns what `star status` shows.
+    async fn cluster(&self) -> Rc<ClusterStatus> {
+        let gather = async {
+            let mut known = self.seeds();
+            let credentials = self.credentials();
+            let mut cluster = status::gather_with(&known, REQUEST_TIMEOUT, &credentials).await;
+            // A server that has not joined knows no others.
+            if status::newest(&cluster.servers).is_none()
+                && let [(own, _)] = &self.options.own_servers[..]
+            {
+                let others = self.options.config.cluster.servers.iter().filter(|server| server.name != *own);
+                known.extend(others.map(|server| (server.name.clone(), server.addr.clone())));
+                cluster = status::gather_with(&known, REQUEST_TIMEOUT, &credentials).await;
+            }
+            cluster.take_out_strangers();
+            cluster
+        };
+        self.cluster.get(Box::pin(gather)).await
+    }
+
+    /// Tries writes, and returns the judgement of `star status`.
+    async fn health(&self, cluster: &ClusterStatus) -> Assessment {
+        let send = async { status::test_writes(cluster, REQUEST_TIMEOUT, &self.credentials()).await };
+        let failed = self.test_writes.get_for(TEST_WRITES_CACHED_FOR, Box::pin(send)).await;
+        judge(&ClusterStatus { failed_test_writes: Rc::unwrap_or_clone(failed), ..cluster.clone() })
+    }
+
+    /// Returns `None` if the buckets cannot be read.
+    async fn buckets(&self, cluster: &ClusterStatus) -> Rc<Option<Buckets>> {
+        // Not cached, so that the first result after a start or an outage is not delayed.
+        if judge(cluster).level == Level::Unavailable {
+            return Rc::default();
+        }
+        let options = self.client_options(REQUEST_TIMEOUT, self.credentials());
+        let gather = async { Buckets::gather(cluster, options, REQUEST_TIMEOUT).await.ok() };
+        self.buckets.get_for(BUCKETS_CACHED_FOR, Box::pin(gather)).await
+    }
+
+    /// Returns `None` if the record of the last backups cannot be read.
+    async fn backups(&self, cluster: &ClusterStatus) -> Rc<Option<Backups>> {
+        if judge(cluster).level == Level::Unavailable {
+            return Rc::default();
+        }
+        let options = self.client_options(REQUEST_TIMEOUT, self.credentials());
+        let gather = async { Backups::gather(cluster, options, REQUEST_TIMEOUT).await.ok() };
+        self.backups.get_for(BACKUPS_CACHED_FOR, Box::pin(gather)).await
+    }
+
+    /// Returns `None` if the server does not respond.
+    async fn request_metrics(&self, server: &ServerLine, history_since_s: u64) -> Option<RequestMetrics> {
+        server.own.as_ref()?;
+        let mut header = Vec::new();
+        Local::Metrics { history_since_s }.encode_header(&mut header);
+        let (_, header, tail) =
+            self.client(&server.addr).exchange(FrameKind::Local, &header, Bytes::new()).await.ok()?;
+        let ResponseBody::Status(text) = star_core::message::Response::decode(&header, tail).ok()?.body else {
+            return None;
+        };
+        serde_json::from_str(&text).ok()
     }
 }

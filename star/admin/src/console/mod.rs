@@ -26,8 +26,8 @@ use self::{
 };
 use super::{
     State, admission,
+    cache::Cache,
     http::{self, Error, Request, Response},
-    snapshot::Cache,
 };
 
 const SCRIPT: &str = "text/javascript; charset=utf-8";
