@@ -14,6 +14,10 @@ use star_core::{
     },
 };
 
+use super::{
+    change::{changed_keys, validate},
+    denies,
+};
 use crate::{
     args::GlobalArgs,
     commands::server::discovery,
@@ -261,6 +265,34 @@ impl<'a> Admin<'a> {
             }
             tokio::time::sleep(RETRY_AFTER * 4).await;
         }
+    }
+
+    /// Adds or changes keys with one write, and waits until the servers enforce it. `change` may run several times, also on its own result.
+    pub(crate) async fn change_keys(
+        &self,
+        mut change: impl FnMut(&mut Keyring) -> Result<(), CliError>,
+    ) -> Result<Keyring, CliError> {
+        let before = self.read().await?.1;
+        let mut planned = before.clone();
+        change(&mut planned)?;
+        Box::pin(self.check_change(&before, &planned)).await?;
+        let apply = |keyring: &mut Keyring| {
+            let current = keyring.clone();
+            change(keyring)?;
+            validate(&current, keyring)
+        };
+        Box::pin(self.update(apply)).await
+    }
+
+    /// Checks a change as [`Self::change_keys`] does, but writes nothing.
+    pub(crate) async fn check_change(&self, before: &Keyring, after: &Keyring) -> Result<(), CliError> {
+        validate(before, after)?;
+        for (old, key) in changed_keys(before, after) {
+            if key.rights.admin && old.is_some_and(|old| !old.rights.admin) {
+                Box::pin(denies::check_new_admin(self, before, key)).await?;
+            }
+        }
+        Ok(())
     }
 }
 

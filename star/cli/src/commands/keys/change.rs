@@ -1,11 +1,10 @@
-//! Validates, adds and changes client keys.
+//! Validates changes of client keys.
 
 use std::collections::BTreeMap;
 
 use star_control::plane::VALUE_BYTES_MAX;
 use star_core::security::{KeyRecord, Keyring};
 
-use super::{admin::Admin, denies};
 use crate::{
     commands::s3::{SingleSite, deny_rules::RULES_BYTES_MAX},
     error::CliError,
@@ -15,40 +14,10 @@ use crate::{
 /// The limit for the JSON of all keys. The document is in base64, and also needs space for the deny rules and its header.
 const KEYS_BYTES_MAX: usize = VALUE_BYTES_MAX / 4 * 3 - RULES_BYTES_MAX - 4096;
 
-impl Admin<'_> {
-    /// Adds or changes keys with one write, and waits until the servers enforce it. `change` may run several times, also on its own result.
-    pub(crate) async fn change_keys(
-        &self,
-        mut change: impl FnMut(&mut Keyring) -> Result<(), CliError>,
-    ) -> Result<Keyring, CliError> {
-        let before = self.read().await?.1;
-        let mut planned = before.clone();
-        change(&mut planned)?;
-        Box::pin(self.check_change(&before, &planned)).await?;
-        let apply = |keyring: &mut Keyring| {
-            let current = keyring.clone();
-            change(keyring)?;
-            validate(&current, keyring)
-        };
-        Box::pin(self.update(apply)).await
-    }
-
-    /// Checks a change as [`Self::change_keys`] does, but writes nothing.
-    pub(crate) async fn check_change(&self, before: &Keyring, after: &Keyring) -> Result<(), CliError> {
-        validate(before, after)?;
-        for (old, key) in changed_keys(before, after) {
-            if key.rights.admin && old.is_some_and(|old| !old.rights.admin) {
-                Box::pin(denies::check_new_admin(self, before, key)).await?;
-            }
-        }
-        Ok(())
-    }
-}
-
 /// Returns the keys that are new or changed, each after its earlier form.
 ///
 /// It omits those that have only lost their old secret, because a revocation must never be refused.
-fn changed_keys<'a>(before: &'a Keyring, after: &'a Keyring) -> Vec<(Option<&'a KeyRecord>, &'a KeyRecord)> {
+pub(super) fn changed_keys<'a>(before: &'a Keyring, after: &'a Keyring) -> Vec<(Option<&'a KeyRecord>, &'a KeyRecord)> {
     let is_changed = |old: &KeyRecord, key: &KeyRecord| {
         let mut old = old.clone();
         old.old_secret = old.old_secret.filter(|_| key.old_secret.is_some());
@@ -59,7 +28,7 @@ fn changed_keys<'a>(before: &'a Keyring, after: &'a Keyring) -> Vec<(Option<&'a 
     pairs.filter(|(old, key)| old.is_none_or(|old| is_changed(old, key))).collect()
 }
 
-fn validate(before: &Keyring, after: &Keyring) -> Result<(), CliError> {
+pub(super) fn validate(before: &Keyring, after: &Keyring) -> Result<(), CliError> {
     let changed = changed_keys(before, after);
     for (old, key) in &changed {
         let KeyRecord { name, id, .. } = key;
