@@ -219,6 +219,15 @@ impl ServerOptions {
         let port = self.addr.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
         (port == Some(bound.port()) || !self.listen.is_empty()).then(|| self.addr.clone())
     }
+
+    /// Changes the number of stars, and the settings that depend on it.
+    #[doc(hidden)]
+    pub fn set_stars(&mut self, stars: u16) {
+        let node = &mut self.node;
+        node.recent_bytes_max = node.recent_bytes_max.saturating_mul(node.stars.into()) / usize::from(stars.max(1));
+        node.stars = stars;
+        self.plan.stars = stars;
+    }
 }
 
 /// The error of starting a server.

@@ -18,17 +18,6 @@ use crate::protocol::Recovered;
 /// How long a server waits for the control plane if its own files are too damaged to show the number.
 const ASK_TIMEOUT: Duration = Duration::from_secs(3);
 
-impl ServerOptions {
-    /// Changes the number of stars, and the settings that depend on it.
-    #[doc(hidden)]
-    pub fn set_stars(&mut self, stars: u16) {
-        let node = &mut self.node;
-        node.recent_bytes_max = node.recent_bytes_max.saturating_mul(node.stars.into()) / usize::from(stars.max(1));
-        node.stars = stars;
-        self.plan.stars = stars;
-    }
-}
-
 /// Returns the number of stars in a journal's record of its cluster.
 pub(super) fn of_journal(journal: &Journal) -> Option<u16> {
     Recovered::first_cluster(journal.states().chain(journal.batches())).map(|state| state.stars.len() as u16)

@@ -46,7 +46,7 @@ pub(super) fn plan(mut options: ServerOptions) -> Result<Vec<WriteThread>, Start
     let mut writers = Vec::new();
     for (number, threads) in others {
         let machine = options.name.clone();
-        let options = divide_resources(&options, threads).for_sibling(number);
+        let options = for_sibling(divide_resources(&options, threads), number);
         writers.push(WriteThread { options, number, machine, retires: number >= count });
     }
     writers.insert(0, first(divide_resources(&options, count)));
@@ -80,29 +80,27 @@ fn divide_resources(options: &ServerOptions, threads: usize) -> ServerOptions {
     options
 }
 
-impl ServerOptions {
-    /// Changes the name and the paths to those of the write thread with this number.
-    fn for_sibling(mut self, number: usize) -> Self {
-        let name = write_thread_name(&self.name, number);
-        // A new thread uses the disks that the first one has by now. If its list is unreadable, the start reports that.
-        let list_of = |journal: &Path| DiskList::read(journal).ok();
-        if let Some(disks) = self.journal.as_deref().and_then(list_of) {
-            let mut roots = disks.roots_for_new_journal(&self.data_directories);
-            // The thread's own directories may have moved to any configured path.
-            if let Some(own) = self.journal.as_ref().and_then(|first| list_of(&first.with_file_name(&name))) {
-                self.data_directories.retain(|root| !roots.contains(root) && own.found_under(root).is_some());
-                roots.append(&mut self.data_directories);
-            }
-            self.data_directories = roots;
+/// Changes the name and the paths to those of the write thread with this number.
+fn for_sibling(mut options: ServerOptions, number: usize) -> ServerOptions {
+    let name = write_thread_name(&options.name, number);
+    // A new thread uses the disks that the first one has by now. If its list is unreadable, the start reports that.
+    let list_of = |journal: &Path| DiskList::read(journal).ok();
+    if let Some(disks) = options.journal.as_deref().and_then(list_of) {
+        let mut roots = disks.roots_for_new_journal(&options.data_directories);
+        // The thread's own directories may have moved to any configured path.
+        if let Some(own) = options.journal.as_ref().and_then(|first| list_of(&first.with_file_name(&name))) {
+            options.data_directories.retain(|root| !roots.contains(root) && own.found_under(root).is_some());
+            roots.append(&mut options.data_directories);
         }
-        for path in
-            [Some(&mut self.store_path), self.journal.as_mut(), self.unused_journal.as_mut()].into_iter().flatten()
-        {
-            path.set_file_name(&name);
-        }
-        self.name = name;
-        self
+        options.data_directories = roots;
     }
+    for path in
+        [Some(&mut options.store_path), options.journal.as_mut(), options.unused_journal.as_mut()].into_iter().flatten()
+    {
+        path.set_file_name(&name);
+    }
+    options.name = name;
+    options
 }
 
 /// Returns the numbers of the additional write threads that have a store or a journal.
