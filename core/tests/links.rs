@@ -2,6 +2,7 @@
 //! or reordered when they switch, reconnect or stop.
 
 use std::{
+    collections::BTreeMap,
     io::{ErrorKind, Read, Write},
     net::{Shutdown, TcpListener, TcpStream},
     ops::Range,
@@ -23,7 +24,7 @@ use star_core::{
     server::{Handle, Hello, Limits, Peer, Server, bind},
 };
 use star_test_support::{time_limit, wait_until};
-use tokio::{runtime, task::LocalSet};
+use tokio::{runtime, sync::watch, task::LocalSet};
 
 const LOW: ServerId = ServerId(0);
 const HIGH: ServerId = ServerId(1);
@@ -32,6 +33,8 @@ const MIB: usize = 1 << 20;
 const OUT_OF_BAND: u64 = 1 << 32;
 /// The number of a message that may wait for another.
 const DEFERRED: u64 = 1 << 31;
+/// The id of the hello that accepts a link.
+const ACCEPTED: u64 = u64::MAX - 1;
 
 #[derive(Clone, Debug)]
 struct Numbered(u64, Bytes);
@@ -97,6 +100,7 @@ struct Running {
     port: u16,
     handle: Handle<Relay>,
     events: Receiver<Event>,
+    unreachable: watch::Receiver<BTreeMap<ServerId, Time>>,
     thread: Option<JoinHandle<()>>,
 }
 
@@ -106,16 +110,18 @@ impl Running {
         let port = listener.local_addr().unwrap().port();
         let (started, is_started) = channel();
         let (report, events) = channel();
+        let (report_cut, unreachable) = watch::channel(BTreeMap::new());
         let thread = std::thread::spawn(move || {
             let runtime = runtime::Builder::new_current_thread().enable_all().build().unwrap();
             LocalSet::new().block_on(&runtime, async {
-                let server = Server::new(listener, Limits { unread_bytes_max: MIB, ..Limits::default() }).unwrap();
+                let mut server = Server::new(listener, Limits { unread_bytes_max: MIB, ..Limits::default() }).unwrap();
+                server.report_cut(report_cut);
                 server.handle().join(hello(id));
                 started.send(server.handle()).unwrap();
                 server.run(Relay { other: hello(id).to, events: report }).await;
             });
         });
-        Self { id, port, handle: is_started.recv().unwrap(), events, thread: Some(thread) }
+        Self { id, port, handle: is_started.recv().unwrap(), events, unreachable, thread: Some(thread) }
     }
 
     fn link_to(&self, port: u16) {
@@ -169,6 +175,12 @@ impl FakePeer {
         self.write(FrameKind::Hello, ticket, |out| to_postcard(&hello(LOW), out));
     }
 
+    /// Sends the first hello of a connection, which the server must accept.
+    fn open_link(&mut self, ticket: u64) {
+        self.send_hello(ticket);
+        assert_eq!(self.next(FrameKind::Hello).unwrap().0, ACCEPTED);
+    }
+
     fn send(&mut self, number: u64) {
         self.write(FrameKind::Peer, 0, |out| to_postcard(&number, out));
     }
@@ -216,7 +228,7 @@ fn dialed() -> (Running, TcpListener, FakePeer, u64) {
 fn switching() -> (Running, TcpListener, [FakePeer; 2], u64) {
     let (server, listener, mut old, first) = dialed();
     let mut new = server.connect();
-    new.send_hello(first);
+    new.open_link(first);
     let (second, _) = std::iter::from_fn(|| old.next(FrameKind::Hello)).take(20).find(|(id, _)| *id != first).unwrap();
     (server, listener, [old, new], second)
 }
@@ -275,7 +287,7 @@ fn a_link_stays_where_it_is_for_an_older_server_and_for_another_process_of_the_s
     let (server, _listener, mut link, ticket) = dialed();
     for wrong in [0, ticket - 1] {
         let mut other = server.connect();
-        other.send_hello(wrong);
+        other.open_link(wrong);
         other.send(7);
         server.expect_events([Event::Message(7)]);
         assert!(other.is_silent());
@@ -296,6 +308,27 @@ fn a_break_of_either_connection_during_a_switch_reconnects_the_link() {
         server.send(1..2, 0);
         assert_eq!(FakePeer::new(listener.accept().unwrap().0).message(), Some(1));
     }
+}
+
+#[test]
+fn a_peer_whose_links_end_at_once_is_unreachable_only_if_it_does_not_accept_them() {
+    let (server, listener, mut link, _) = dialed();
+    let mut end_link = |accepts| {
+        if accepts {
+            link.send_hello(ACCEPTED);
+        }
+        link.0.shutdown(Shutdown::Write).unwrap();
+        link = FakePeer::new(listener.accept().unwrap().0);
+        link.next(FrameKind::Hello).unwrap();
+    };
+    for _ in 0..50 {
+        end_link(true);
+    }
+    assert!(!server.unreachable.has_changed().unwrap());
+    wait_until("the peer is unreachable", || {
+        end_link(false);
+        server.unreachable.borrow().contains_key(&LOW)
+    });
 }
 
 #[test]

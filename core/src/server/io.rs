@@ -22,7 +22,7 @@ use self::{backpressure::Backpressure, visitors::Visitor};
 use super::{
     Limits, TcpInfo,
     inbox::{Fill, SharedBuffer},
-    links::{Link, OUT_OF_BAND_TICKET},
+    links::{ACCEPTED_TICKET, Link, OUT_OF_BAND_TICKET},
     offload::OffloadShared,
     pipeline::OrderedResponses,
 };
@@ -519,7 +519,11 @@ impl Io {
 
     /// Tells the link to a server of that server's greeting.
     pub(super) fn greeted(&mut self, by: ServerId, ticket: u64, on: ConnectionId) {
-        if ticket != OUT_OF_BAND_TICKET
+        if ticket == ACCEPTED_TICKET {
+            if let Some(link) = self.get(on).and_then(|connection| connection.link.as_ref()) {
+                link.is_accepted.set(true);
+            }
+        } else if ticket != OUT_OF_BAND_TICKET
             && let Some(link) = self.link(by).and_then(|id| self.get(id)?.link.as_ref())
         {
             link.greeting.set(Some((ticket, on)));

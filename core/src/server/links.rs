@@ -30,9 +30,9 @@ const BACKOFF_MIN: Duration = Duration::from_millis(10);
 /// The longest wait before dialing again: short, because a server that comes back is waited for.
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
-/// A server closes a link that is meant for another. One that lasts this long has been accepted.
+/// A server closes a link that is meant for another. One that lasts this long counts as accepted.
 const ACCEPTED_AFTER: Duration = Duration::from_secs(1);
-/// After this many shorter links in a row, without a response to their greetings, the peer counts as unreachable.
+/// After this many shorter links in a row that it did not accept, the peer counts as unreachable.
 const REJECTIONS_MAX: u32 = 3;
 /// How long bytes may stay unacknowledged by the other machine until the link counts as broken. Long, because a program
 /// that reads nothing for so long breaks it too; that costs a new connection, and what was under way is said again.
@@ -41,6 +41,8 @@ const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(5);
 const SETTLES_WITHIN: Duration = Duration::from_millis(500);
 /// The id of a greeting without a ticket.
 const NO_TICKET: u64 = 0;
+/// The id of the response to the first greeting on a connection. It says that the dialed process is the right server.
+pub(super) const ACCEPTED_TICKET: u64 = u64::MAX - 1;
 
 /// What the task of a link shares with its connections.
 #[derive(Debug)]
@@ -50,6 +52,8 @@ pub(super) struct Link {
     pub(super) news: Notify,
     /// The other server's last greeting: its ticket, and the connection that it came on.
     pub(super) greeting: Cell<Option<(u64, ConnectionId)>>,
+    /// Whether the dialed process has accepted the link.
+    pub(super) is_accepted: Cell<bool>,
     /// While the link moves: the connection at which its messages wait.
     moves_to: Cell<Option<ConnectionId>>,
     pub(super) out_of_band: OutOfBand,
@@ -106,25 +110,23 @@ async fn keep_linked<P: Protocol + 'static>(shared: Rc<Shared<P>>, server: Serve
                     backoff = BACKOFF_MIN;
                     shared.state.borrow_mut().reach.linked(server);
                 }
-                let is_accepted = Cell::new(false);
-                let mut link = pin!(serve_link(&shared, server, &addr, stream, &is_accepted));
-                if timeout(ACCEPTED_AFTER, &mut link).await.is_err() {
-                    rejections = 0;
-                    backoff = BACKOFF_MIN;
-                    shared.state.borrow_mut().reach.linked(server);
-                    link.await;
-                } else if is_accepted.get() {
-                    // The network has ended it. Commits show whose fault that is, while either end would report the other.
-                    rejections = 0;
-                    backoff = BACKOFF_MIN;
-                    shared.state.borrow_mut().reach.linked(server);
-                } else {
+                let mut link = pin!(serve_link(&shared, server, &addr, stream));
+                let ended = timeout(ACCEPTED_AFTER, &mut link).await;
+                if ended == Ok(false) {
                     rejections = rejections.saturating_add(1);
                     if rejections >= REJECTIONS_MAX {
                         shared.state.borrow_mut().reach.failed(server, began);
                     }
                     if rejections == REJECTIONS_MAX {
                         warn!(%server, addr, "each link to this peer is closed at once. Its address may lead to another server: check DNS");
+                    }
+                } else {
+                    // If the network ends an accepted link, either end would report the other. Commits show whose fault it is.
+                    rejections = 0;
+                    backoff = BACKOFF_MIN;
+                    shared.state.borrow_mut().reach.linked(server);
+                    if ended.is_err() {
+                        link.await;
                     }
                 }
             }
@@ -151,14 +153,13 @@ fn limit_unacknowledged(stream: impl AsFd) -> std::io::Result<()> {
     Ok(set_tcp_user_timeout(stream, UNACKNOWLEDGED_MAX.as_millis() as u32)?)
 }
 
-/// Uses a link until it breaks. Sets `is_accepted` once a greeting proves that the dialed process is the right server.
+/// Uses a link until it breaks. Returns whether the dialed process has accepted it.
 async fn serve_link<P: Protocol + 'static>(
     shared: &Rc<Shared<P>>,
     server: ServerId,
     addr: &str,
     stream: Stream,
-    is_accepted: &Cell<bool>,
-) {
+) -> bool {
     let ours = shared.joined().await;
     let mut hello = Vec::new();
     to_postcard(&Hello { to: server, ..ours.clone() }, &mut hello);
@@ -167,6 +168,7 @@ async fn serve_link<P: Protocol + 'static>(
         to: server,
         news: Notify::new(),
         greeting: Cell::new(None),
+        is_accepted: Cell::new(false),
         moves_to: Cell::new(None),
         out_of_band: OutOfBand::default(),
     });
@@ -185,11 +187,7 @@ async fn serve_link<P: Protocol + 'static>(
     let is_whole = |id| is_open(shared, id) && link.moves_to.get().is_none_or(|new| is_open(shared, new));
     let mut out_of_band = pin!(dial_on_demand(shared, &link, addr, &hello));
     while is_whole(id) {
-        let greeting = link.greeting.take();
-        if greeting.is_some_and(|(heard, on)| on == id || (is_mover && heard == ticket)) {
-            is_accepted.set(true);
-        }
-        let Some((heard, on)) = greeting.filter(|(_, on)| *on != id) else {
+        let Some((heard, on)) = link.greeting.take().filter(|(_, on)| *on != id) else {
             tokio::select! {
                 () = link.news.notified() => {}
                 never = &mut out_of_band => match never {},
@@ -226,6 +224,7 @@ async fn serve_link<P: Protocol + 'static>(
         link.out_of_band.close(io);
     });
     shared.step(Input::LinkDown(server));
+    link.is_accepted.get()
 }
 
 /// Has the link's messages wait at another connection; `None` if that has ended, or lacks the old one's TLS.

@@ -13,7 +13,7 @@ use crate::{
     message::{
         Asked, Fault, Local, Request, RequestBody, ResponseBody, Wire, decode_set,
         frame::{Frame, FrameError, FrameKind},
-        from_postcard, json,
+        from_postcard, json, to_postcard,
     },
     protocol::{Input, Protocol},
     security::{Access, Action, Refusal, login::Login, tls::HANDSHAKE_BYTE},
@@ -21,6 +21,7 @@ use crate::{
         Hello, State,
         inbox::Received,
         io::JSON_REQUEST,
+        links::ACCEPTED_TICKET,
         operation::Operation,
         pipeline::{GROUP_BYTES_MAX, WriteGroup},
     },
@@ -254,10 +255,13 @@ impl<P: Protocol> Handler<'_, P> {
             Ok(hello) if hello.cluster == ours.cluster && hello.to == ours.server && hello.server != ours.server => {
                 debug!(server = %hello.server, incarnation = %hello.incarnation, "received a peer's hello");
                 let state = &mut *self.state;
-                if let Some(connection) = state.io.get(self.id) {
-                    connection.peer = Some(hello.server);
-                }
+                let is_first = state.io.get(self.id).is_some_and(|one| one.peer.replace(hello.server).is_none());
                 if !state.io.is_failed(hello.server) {
+                    if is_first && ticket < ACCEPTED_TICKET {
+                        let mut response = Vec::new();
+                        to_postcard(&Hello { to: hello.server, ..ours.clone() }, &mut response);
+                        state.io.send_frame(self.id, FrameKind::Hello, ACCEPTED_TICKET, &response);
+                    }
                     state.reach.greeted(hello.server);
                     state.io.greeted(hello.server, ticket, self.id);
                 }
