@@ -321,14 +321,16 @@ fn a_peer_whose_links_end_at_once_is_unreachable_only_if_it_does_not_accept_them
         link = FakePeer::new(listener.accept().unwrap().0);
         link.next(FrameKind::Hello).unwrap();
     };
-    for _ in 0..50 {
-        end_link(true);
+    for number in 0..50 {
+        end_link(number % 5 == 0);
     }
     assert!(!server.unreachable.has_changed().unwrap());
     wait_until("the peer is unreachable", || {
         end_link(false);
         server.unreachable.borrow().contains_key(&LOW)
     });
+    link.send_hello(ACCEPTED);
+    wait_until("it is reachable again", || server.unreachable.borrow().is_empty());
 }
 
 #[test]

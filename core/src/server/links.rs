@@ -33,7 +33,9 @@ const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// A server closes a link that is meant for another. One that lasts this long counts as accepted.
 const ACCEPTED_AFTER: Duration = Duration::from_secs(1);
 /// After this many shorter links in a row that it did not accept, the peer counts as unreachable.
-const REJECTIONS_MAX: u32 = 3;
+const REJECTIONS_MAX: u32 = 10;
+/// So it does after this many failed dials in a row, or after a slow one. A single quick failure may be a stray reset.
+const FAILED_DIALS_MAX: u32 = 3;
 /// How long bytes may stay unacknowledged by the other machine until the link counts as broken. Long, because a program
 /// that reads nothing for so long breaks it too; that costs a new connection, and what was under way is said again.
 const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(5);
@@ -95,6 +97,7 @@ impl Links {
 async fn keep_linked<P: Protocol + 'static>(shared: Rc<Shared<P>>, server: ServerId, addr: String) {
     let mut backoff = BACKOFF_MIN;
     let mut rejections = 0;
+    let mut failed_dials: u32 = 0;
     let credentials = Credentials::server(&shared.security).with_purpose(Purpose::Peer);
     let redial = shared.state.borrow().reach.redial(server);
     loop {
@@ -106,6 +109,7 @@ async fn keep_linked<P: Protocol + 'static>(shared: Rc<Shared<P>>, server: Serve
         };
         match dialed {
             Ok(stream) => {
+                failed_dials = 0;
                 if rejections < REJECTIONS_MAX {
                     backoff = BACKOFF_MIN;
                     shared.state.borrow_mut().reach.linked(server);
@@ -133,7 +137,10 @@ async fn keep_linked<P: Protocol + 'static>(shared: Rc<Shared<P>>, server: Serve
             Err(error) => {
                 rejections = 0;
                 debug!(%server, addr, %error, "cannot connect to a peer yet");
-                shared.state.borrow_mut().reach.failed(server, began);
+                failed_dials = failed_dials.saturating_add(1);
+                if failed_dials >= FAILED_DIALS_MAX || shared.clock.now().since(began) >= ACCEPTED_AFTER {
+                    shared.state.borrow_mut().reach.failed(server, began);
+                }
             }
         }
         tokio::select! {

@@ -257,7 +257,9 @@ impl<P: Protocol> Handler<'_, P> {
                 let state = &mut *self.state;
                 let is_first = state.io.get(self.id).is_some_and(|one| one.peer.replace(hello.server).is_none());
                 if !state.io.is_failed(hello.server) {
-                    if is_first && ticket < ACCEPTED_TICKET {
+                    if ticket == ACCEPTED_TICKET {
+                        state.reach.linked(hello.server);
+                    } else if is_first && ticket < ACCEPTED_TICKET {
                         let mut response = Vec::new();
                         to_postcard(&Hello { to: hello.server, ..ours.clone() }, &mut response);
                         state.io.send_frame(self.id, FrameKind::Hello, ACCEPTED_TICKET, &response);
