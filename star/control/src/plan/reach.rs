@@ -24,7 +24,7 @@ pub(super) fn give_way(state: &mut ClusterState, alive: &BTreeSet<ServerId>) {
         if !state.stars[star].members.iter().all(|id| alive.contains(id)) {
             continue;
         }
-        let least = least_cover(state, &state.stars[star], &led);
+        let least = least_cover(state, &state.stars[star], alive, &led);
         if !least.is_empty() {
             ask_to_leave(state, star, &least);
         }
@@ -33,14 +33,21 @@ pub(super) fn give_way(state: &mut ClusterState, alive: &BTreeSet<ServerId>) {
 }
 
 /// The fewest members without which the others all reach each other. A joining member goes before a serving one, then
-/// whoever leads the fewest stars, then the highest number.
-fn least_cover(state: &ClusterState, view: &View, led: &BTreeMap<ServerId, usize>) -> BTreeSet<ServerId> {
+/// whoever reaches the fewest servers that could replace it, then whoever leads the fewest stars, then the highest number.
+fn least_cover(
+    state: &ClusterState,
+    view: &View,
+    alive: &BTreeSet<ServerId>,
+    led: &BTreeMap<ServerId, usize>,
+) -> BTreeSet<ServerId> {
     let mut cover = BTreeSet::new();
     let mut staying: Vec<ServerId> = view.members.iter().copied().filter(|id| !view.leaving.contains(id)).collect();
     staying.sort();
+    let others: Vec<ServerId> = alive.iter().copied().filter(|id| !staying.contains(id)).collect();
     let price = |id: ServerId| {
         let serves = usize::from(!view.joining.contains(&id));
-        (serves, 1, led.get(&id).copied().unwrap_or(0))
+        let reached = others.iter().filter(|other| state.reach(id, **other)).count();
+        (serves, 1, reached, led.get(&id).copied().unwrap_or(0))
     };
     loop {
         let broken = |id: ServerId| staying.iter().filter(|other| !state.reach(id, **other)).count();
@@ -60,7 +67,7 @@ fn least_cover(state: &ClusterState, view: &View, led: &BTreeMap<ServerId, usize
 fn least_of_few(
     state: &ClusterState,
     servers: &[ServerId],
-    price: impl Fn(ServerId) -> (usize, usize, usize),
+    price: impl Fn(ServerId) -> (usize, usize, usize, usize),
 ) -> Vec<ServerId> {
     let chosen = |choice: u32| {
         let chosen = move |at: &usize| choice & 1 << at != 0;
@@ -71,7 +78,9 @@ fn least_of_few(
         rest.iter().enumerate().all(|(at, one)| rest[..at].iter().all(|other| state.reach(*one, *other)))
     };
     let cost = |choice: &u32| {
-        let sum = chosen(*choice).map(&price).fold((0, 0, 0), |sum, one| (sum.0 + one.0, sum.1 + one.1, sum.2 + one.2));
+        let sum = chosen(*choice)
+            .map(&price)
+            .fold((0, 0, 0, 0), |sum, one| (sum.0 + one.0, sum.1 + one.1, sum.2 + one.2, sum.3 + one.3));
         (sum, Reverse(*choice))
     };
     let best = (0..1_u32 << servers.len()).filter(rest_reaches).min_by_key(cost);
