@@ -221,6 +221,7 @@ fn dialed() -> (Running, TcpListener, FakePeer, u64) {
     server.link_to(listener.local_addr().unwrap().port());
     let mut link = FakePeer::new(listener.accept().unwrap().0);
     let (ticket, _) = link.next(FrameKind::Hello).unwrap();
+    link.send_hello(ACCEPTED);
     (server, listener, link, ticket)
 }
 
@@ -308,6 +309,21 @@ fn a_break_of_either_connection_during_a_switch_reconnects_the_link() {
         server.send(1..2, 0);
         assert_eq!(FakePeer::new(listener.accept().unwrap().0).message(), Some(1));
     }
+}
+
+#[test]
+fn messages_wait_until_the_link_is_accepted() {
+    let (server, listener, link, _) = dialed();
+    drop(link);
+    server.expect_events([Event::Down, Event::Up]);
+    let began = Clock.now();
+    server.send(0..1, 0);
+    let mut link = FakePeer::new(listener.accept().unwrap().0);
+    link.next(FrameKind::Hello).unwrap();
+    // After a second, the server takes the acceptance for granted.
+    assert!(link.is_silent() || Clock.now().since(began) > Duration::from_millis(500));
+    link.send_hello(ACCEPTED);
+    assert_eq!(link.message(), Some(0));
 }
 
 #[test]

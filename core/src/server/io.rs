@@ -522,6 +522,7 @@ impl Io {
         if ticket == ACCEPTED_TICKET {
             if let Some(link) = self.get(on).and_then(|connection| connection.link.as_ref()) {
                 link.is_accepted.set(true);
+                link.news.notify_one();
             }
         } else if ticket != OUT_OF_BAND_TICKET
             && let Some(link) = self.link(by).and_then(|id| self.get(id)?.link.as_ref())

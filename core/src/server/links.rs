@@ -50,7 +50,7 @@ pub(super) const ACCEPTED_TICKET: u64 = u64::MAX - 1;
 #[derive(Debug)]
 pub(super) struct Link {
     pub(super) to: ServerId,
-    /// A connection of the link has ended, or there is a greeting.
+    /// A connection of the link has ended, or there is a greeting or an acceptance.
     pub(super) news: Notify,
     /// The other server's last greeting: its ticket, and the connection that it came on.
     pub(super) greeting: Cell<Option<(u64, ConnectionId)>>,
@@ -190,7 +190,18 @@ async fn serve_link<P: Protocol + 'static>(
     });
     greet(id, ticket);
     info!(%server, addr, "linked");
+    // Messages wait for the acceptance. A network that fails under their load would hide it, and the peer would seem unreachable.
+    shared.with_io(|io| io.flush_and_block(id));
     shared.step(Input::LinkUp(server));
+    let accepted_or_closed = async {
+        while !link.is_accepted.get() && is_open(shared, id) {
+            link.news.notified().await;
+        }
+    };
+    let _ = timeout(ACCEPTED_AFTER, accepted_or_closed).await;
+    if is_open(shared, id) {
+        shared.with_io(|io| io.unblock(id));
+    }
     let is_whole = |id| is_open(shared, id) && link.moves_to.get().is_none_or(|new| is_open(shared, new));
     let mut out_of_band = pin!(dial_on_demand(shared, &link, addr, &hello));
     while is_whole(id) {

@@ -256,13 +256,14 @@ impl<P: Protocol> Handler<'_, P> {
                 debug!(server = %hello.server, incarnation = %hello.incarnation, "received a peer's hello");
                 let state = &mut *self.state;
                 let is_first = state.io.get(self.id).is_some_and(|one| one.peer.replace(hello.server).is_none());
+                if is_first && ticket < ACCEPTED_TICKET {
+                    let mut response = Vec::new();
+                    to_postcard(&Hello { to: hello.server, ..ours.clone() }, &mut response);
+                    state.io.send_frame(self.id, FrameKind::Hello, ACCEPTED_TICKET, &response);
+                }
                 if !state.io.is_failed(hello.server) {
                     if ticket == ACCEPTED_TICKET {
                         state.reach.linked(hello.server);
-                    } else if is_first && ticket < ACCEPTED_TICKET {
-                        let mut response = Vec::new();
-                        to_postcard(&Hello { to: hello.server, ..ours.clone() }, &mut response);
-                        state.io.send_frame(self.id, FrameKind::Hello, ACCEPTED_TICKET, &response);
                     }
                     state.reach.greeted(hello.server);
                     state.io.greeted(hello.server, ticket, self.id);

@@ -136,6 +136,12 @@ impl Io {
         }
     }
 
+    /// Writes what a connection has queued, and then suspends it.
+    pub(crate) fn flush_and_block(&mut self, id: ConnectionId) {
+        self.flush_one(id);
+        self.block(id);
+    }
+
     /// Resumes writes to a connection.
     pub(crate) fn unblock(&mut self, id: ConnectionId) {
         if let Some(connection) = self.get(id) {
