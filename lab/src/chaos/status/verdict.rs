@@ -257,7 +257,11 @@ impl Verdict {
         if let Some((check, since)) = healthy_checks.find_map(|check| Some((check, due_since(check)?))) {
             let seconds = check.begin.since(since).as_secs();
             let last = last_trouble(check).map_or("", |trouble| &trouble.text);
-            let text = format!("{}, after the client had seen trouble for {seconds} s: {last}", check.describe());
+            let next = troubles.iter().find(|trouble| trouble.begin >= check.end).map_or("", |trouble| &trouble.text);
+            let text = format!(
+                "{}, after the client had seen trouble for {seconds} s: {last}. It went on: {next}",
+                check.describe()
+            );
             verdict.findings.push(Finding { kind: FindingKind::MissedTrouble, text });
         }
 
