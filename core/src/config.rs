@@ -27,7 +27,7 @@ use std::{
 pub use admin::AdminConfig;
 pub use discovery::{FILE_VARIABLE, chosen_file, system_file, system_key_folder};
 pub use home::expand_home;
-pub use journal::{JournalConfig, KeyIndexMode, SyncMode, is_in_memory};
+pub use journal::{JournalConfig, SyncMode, is_in_memory};
 use layers::Layers;
 pub use paths::Located;
 use paths::Surroundings;

@@ -29,7 +29,7 @@ impl ClusterState {
     /// an earlier one of the same name.
     pub fn new(cluster: impl Into<String>, stars: u16) -> Self {
         let stars = (0..stars).map(|star| View { star: StarId(star), ..View::default() }).collect();
-        Self { format: Self::FORMAT, cluster: cluster.into(), stars, key_index_by_default: true, ..Self::default() }
+        Self { format: Self::FORMAT, cluster: cluster.into(), stars, ..Self::default() }
     }
 
     /// The document: JSON, so that people can read it where it is kept.

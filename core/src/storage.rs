@@ -25,7 +25,7 @@ pub struct StorageStatus {
     pub moved: Vec<MovedStar>,
     /// The keys that are only on disk.
     pub key_index: KeyIndexStatus,
-    /// Whether the store is nearly full of keys and small values, which cannot move to disk while the key index is off.
+    /// Whether the store is nearly full of keys and small values, and cannot use the key index for them.
     pub is_memory_full: bool,
     /// What decides the next step after damage.
     pub findings: JournalFindings,
@@ -35,11 +35,8 @@ pub struct StorageStatus {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct KeyIndexStatus {
-    /// Whether keys move to disk when memory is short.
+    /// Whether keys move to disk when memory is short. That needs a journal, and a limit on keys that the index supports.
     pub is_enabled: bool,
-    /// Whether the server's own settings keep it off, so that `star index on` has no effect.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub is_off_by_setting: bool,
     /// The number of keys in memory, including those of chunks.
     pub resident_keys: u64,
     /// The number of keys that are only on disk.

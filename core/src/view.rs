@@ -39,9 +39,6 @@ pub struct ClusterState {
     /// The latest disaster recovery, if there was one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recovery: Option<Box<Recovery>>,
-    /// Whether the key index is on unless an operator has turned it on or off.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub key_index_by_default: bool,
     /// A server's proof that the cluster continues from older data, as a message for operators. No server serves while it is set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rollback: Option<String>,

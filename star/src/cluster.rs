@@ -211,7 +211,6 @@ fn options(
         store_entries_max: None,
         store_group: GroupAccess::None,
         store_huge_pages: false,
-        key_index: star_core::config::KeyIndexMode::default(),
         journal: None,
         data_directories: Vec::new(),
         disk_capacity_bytes: 0,

@@ -66,16 +66,3 @@ pub enum SyncMode {
     /// Before it is acknowledged.
     Always,
 }
-
-/// Whether a server may keep keys in an index in its journal.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum KeyIndexMode {
-    /// As its cluster says: on in a new cluster, and then as `star index` sets it.
-    #[default]
-    Auto,
-    /// It may.
-    On,
-    /// It may not. An existing index stays until its keys fit into memory.
-    Off,
-}

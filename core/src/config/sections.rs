@@ -8,7 +8,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-use super::{KeyIndexMode, cluster_section::ClusterSection, units};
+use super::{cluster_section::ClusterSection, units};
 pub use crate::store::{GroupAccess, ReaderIo};
 use crate::{
     cluster::ServerInfo,
@@ -291,8 +291,6 @@ pub struct StoreConfig {
     pub group: GroupAccess,
     /// Whether to ask for pages of 2 MiB.
     pub huge_pages: bool,
-    /// Whether keys and small values move to an index on disk when memory is short. It needs a journal.
-    pub key_index: KeyIndexMode,
 }
 
 impl Default for StoreConfig {
@@ -303,7 +301,6 @@ impl Default for StoreConfig {
             entries_max: 0,
             group: GroupAccess::None,
             huge_pages: false,
-            key_index: KeyIndexMode::default(),
         }
     }
 }

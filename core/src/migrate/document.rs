@@ -40,8 +40,6 @@ pub(crate) fn cluster_document(document: &[u8]) -> serde_json::Result<ClusterSta
     let Levels { servers: levels } = serde_json::from_slice(document)?;
     state.format = ClusterState::FORMAT;
     state.lacks_guards = true;
-    // Since release 0.2.0, the number in a new cluster's id had a leading zero. The id stays, because stores and journals name it.
-    state.key_index_by_default = state.cluster.rsplit_once('-').is_some_and(|(_, number)| number.starts_with('0'));
     for (server, Level { level }) in state.servers.iter_mut().zip(levels) {
         server.may_be_durable = level == 0 && server.journals && !server.durable;
         split_unreachable(server);

@@ -41,9 +41,12 @@ const LITTLE_STORE: [(&str, &str); 2] =
     [("limits.value_bytes_max", "\"1 MiB\""), ("store.capacity_bytes", "\"12 MiB\"")];
 /// The versioned bucket of `--s3` keeps all its large objects, so this store grows on demand.
 const S3_STORE: [(&str, &str); 2] = [("limits.value_bytes_max", "\"64 MiB\""), ("store.capacity_bytes", "0")];
-/// Small values soon fill this store, because they cannot move to disk.
-const FILLABLE_STORE: [(&str, &str); 3] =
-    [("limits.value_bytes_max", "\"256 KiB\""), ("store.capacity_bytes", "\"4 MiB\""), ("store.key_index", "\"off\"")];
+/// Small values soon fill this store, because the key index does not support such a limit on keys.
+const FILLABLE_STORE: [(&str, &str); 3] = [
+    ("limits.value_bytes_max", "\"256 KiB\""),
+    ("store.capacity_bytes", "\"4 MiB\""),
+    ("limits.key_bytes_max", "\"64 KiB\""),
+];
 
 /// The disk of the first server's part of the embedded control plane. Says why there is none.
 fn small_disk(config: &Config) -> Option<FullDisk> {

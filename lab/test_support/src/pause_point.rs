@@ -16,10 +16,10 @@ pub struct PausePoint {
 }
 
 impl PausePoint {
-    /// Pauses at `warm-up`, `value-compaction`, `index-choice`, `index-compaction` or `checkpoint`.
+    /// Pauses at `warm-up`, `value-compaction`, `index-compaction` or `checkpoint`.
     #[track_caller]
     pub fn new(directory: &Path, point: &str) -> Self {
-        let points = ["warm-up", "value-compaction", "index-choice", "index-compaction", "checkpoint"];
+        let points = ["warm-up", "value-compaction", "index-compaction", "checkpoint"];
         assert!(points.contains(&point), "no point {point}");
         let request = directory.join(format!("pause-{point}"));
         let confirmation = directory.join(format!("paused-{point}"));

@@ -79,6 +79,15 @@ impl Place {
         self
     }
 
+    /// Allows longer keys than the key index supports. So the servers have journals, and yet their stores can get full of keys.
+    #[must_use]
+    pub fn without_key_index(self) -> Self {
+        let config = fs::read_to_string(self.config()).expect("the configuration");
+        let place = if config.contains("[limits]\n") { self } else { self.with("[limits]") };
+        place.edit_config("[limits]\n", "[limits]\nkey_bytes_max = \"64 KiB\"\n");
+        place
+    }
+
     /// Gives the servers the product's default lease. Only for a test in the group `timed`.
     #[must_use]
     #[track_caller]

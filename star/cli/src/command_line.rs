@@ -93,7 +93,7 @@ pub(crate) enum Command {
     Server(ServerArgs),
     /// List, add, drain and remove the disks of a server
     Disk(DiskArgs),
-    /// Show, turn on or compact the index of the keys that are on disk
+    /// Show or compact the index of the keys that are on disk
     Index(IndexArgs),
     /// Turn on TLS and client keys, and manage them
     Keys(KeysArgs),

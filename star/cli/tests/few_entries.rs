@@ -11,8 +11,8 @@ const ENTRIES_MAX: usize = 2_000;
 const BURST: usize = 400;
 
 fn place(servers: u16) -> Place {
-    let place = Place::new(servers);
-    place.edit_config("[store]\n", &format!("[store]\nentries_max = {ENTRIES_MAX}\nkey_index = \"off\"\n"));
+    let place = Place::new(servers).without_key_index();
+    place.edit_config("[store]\n", &format!("[store]\nentries_max = {ENTRIES_MAX}\n"));
     place
 }
 
@@ -114,7 +114,6 @@ fn the_status_reports_a_lasting_overload_until_it_ends() {
 #[test]
 fn a_server_that_joined_with_too_few_entries_has_every_object_after_a_crash() {
     let place = Place::new(3).with_cluster("stars = 4");
-    place.edit_config("[store]\n", "[store]\nkey_index = \"on\"\n");
     let await_all_stars = || {
         wait_until("c serves all stars", || {
             let status = Wire::ask_once(&place.addrs[2], &json!({"type": "STATUS"})).unwrap_or_default();

@@ -85,7 +85,6 @@ fn filled(place: &Place) -> Cluster {
 }
 
 fn fill(place: &Place) {
-    wait_until("the index is on", || place.addrs.iter().all(|addr| index(addr)["is_enabled"] == true));
     write(&connect(&place.addrs[0]), 0..KEYS, 0);
     for addr in &place.addrs {
         wait_for_cold_keys(addr, KEYS * 2 / 3);
@@ -195,7 +194,6 @@ fn writes_through_a_large_server_wait_for_the_checkpoints_of_a_small_one() {
     let _running = Cluster::serve_with(&place, |name, command| {
         command.args((name == "a").then_some("--set=store.entries_max=1000000"));
     });
-    wait_until("the index is on", || place.addrs.iter().all(|addr| index(addr)["is_enabled"] == true));
     write(&connect(&place.addrs[0]), 0..KEYS, 0);
     assert_eq!(index(&place.addrs[0])["cold_keys"], 0);
     wait_for_cold_keys(&place.addrs[1], KEYS / 2);
@@ -206,7 +204,6 @@ fn writes_through_a_large_server_wait_for_the_checkpoints_of_a_small_one() {
 fn cold_objects_expire_and_keep_their_chunks() {
     let place = small_place(1).with("[limits]\nvalue_bytes_max = \"64 KiB\"");
     let mut running = Cluster::serve(&place);
-    wait_until("the index is on", || index(&place.addrs[0])["is_enabled"] == true);
     let client = connect(&place.addrs[0]);
     let put = |key: &str, value: Vec<u8>, options| {
         client.wait(client.client().unwrap().put(key, value, options, Condition::Always)).unwrap().unwrap();
@@ -279,7 +276,6 @@ fn a_former_member_repairs_the_only_member_although_another_server_is_joining() 
     place.edit_config("stars = 4", "stars = 2\nreplicas = 2");
     let mut running = Cluster::serve(&place);
     let view = || place.run(&["--json", "status"]).json()["stars"][0].clone();
-    wait_until("the index is on", || place.addrs.iter().all(|addr| index(addr)["is_enabled"] == true));
     write(&connect(&place.addrs[0]), 0..KEYS, 0);
     let [damaged, former]: [String; 2] = serde_json::from_value(view()["members"].clone()).unwrap();
     let new = place.names.iter().find(|name| ![&damaged, &former].contains(name)).unwrap();
@@ -470,20 +466,14 @@ fn a_restore_fills_the_gaps_of_an_index_from_a_damaged_one_that_a_former_member_
 }
 
 #[test]
-fn one_command_switches_a_running_cluster_under_an_attached_client() {
+fn a_client_that_attached_before_the_first_index_finds_cold_keys() {
     let place = small_place(2);
     let _running = Cluster::serve(&place);
-    let set = |choice: &str, is_on: bool| {
-        assert_eq!(place.run(&["--json", "index", choice]).expect(0).json()["key_index"], is_on);
-        wait_until("the servers follow", || place.addrs.iter().all(|addr| index(addr)["is_enabled"] == is_on));
-    };
-    assert!(place.run(&["index"]).expect(0).stdout.contains("is on"));
-    set("off", false);
     let client = connect(&place.addrs[0]);
-    let refused = (0..KEYS).find_map(|number| client.set(&name(number), value(number, 0)).err()).unwrap();
-    assert!(refused.has_code(ErrorCode::NoSpace) && refused.to_string().contains("star index on"), "{refused}");
+    write(&client, 0..1, 0);
+    assert!(client.contains(&name(0)).unwrap());
     assert_eq!(index(&place.addrs[0])["stars"], json!([]));
-    set("on", true);
+    assert!(place.run(&["index"]).expect(0).stdout.contains("a: all keys are in memory"));
     write(&client, 0..KEYS, 0);
     (0..KEYS).step_by(9).for_each(|number| assert!(client.contains(&name(number)).unwrap()));
     check(&place.addrs[1], |_| Some(0));

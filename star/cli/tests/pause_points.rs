@@ -98,7 +98,6 @@ fn a_paused_compaction_merges_no_table() {
     place.edit_config("[store]\n", "[store]\nentries_max = 512\n");
     let pause = PausePoint::new(place.path(), "index-compaction");
     let _server = serve(&place);
-    wait_until("the index is on", || status(&place)["storage"]["key_index"]["is_enabled"] == true);
     let client = connect(&place);
     let tables = || {
         let entries = fs::read_dir(journal(&place)).expect("a journal").flatten();

@@ -110,7 +110,6 @@ fn a_deleted_closed_site_comes_back_with_its_keys_denies_and_settings() {
     put_setting(&gateway, &root, "/photos?policy", &json!({"Version": "2012-10-17", "Statement": [deny]}).to_string());
     cluster.keys(&["revoke", "gone"]);
     cluster.run(&["server", "settings", "--replace-after", "1h"]).expect(0);
-    cluster.run(&["index", "off"]).expect(0);
     cluster.keys(&["edit", "root", "--expires", "2999-01-01"]);
     cluster.keys(&["new-secret", "root"]);
     let listed = listed_without_uses(&cluster);
@@ -134,7 +133,7 @@ fn a_deleted_closed_site_comes_back_with_its_keys_denies_and_settings() {
     place.edit_config("replace_after_ms = 3600000", "");
     cluster = cluster.started();
     let planned = site_line(&repository.run(&place, &["restore", "--site", "--dry-run", "--json"]).expect(0));
-    assert_eq!(planned["settings"], json!({"replication.replace_after_ms": "1h", "the key index": "off"}));
+    assert_eq!(planned["settings"], json!({"replication.replace_after_ms": "1h"}));
     assert_eq!((&planned["keys"][1]["write"], &planned["not_restored"]), (&json!(["photos/"]), &json!([])));
     assert_eq!(cluster.keys(&["list"]).stdout, "no client keys\nkeys are required\n");
 
@@ -149,7 +148,6 @@ fn a_deleted_closed_site_comes_back_with_its_keys_denies_and_settings() {
     // The start has written the document once. After a further write, a failed attempt would look like a revocation.
     assert_eq!(cluster.security().values().map(|status| status.keys_revision).max(), Some(2));
     assert!(cluster.run(&["server", "settings"]).stdout.contains("replication.replace_after_ms = 1h"));
-    assert_eq!(cluster.run(&["index", "--json"]).json()["key_index"], false);
     assert_eq!(cluster.status()["stars"].as_array().unwrap().len(), 2);
     let run_as = |name: &str, args: &[&str]| clients.run(&[&["--key-file", name], args].concat());
     assert_eq!(run_as("app", &["get", "photos/cat"]).expect(0).stdout.trim(), "/photos/cat");

@@ -30,8 +30,7 @@ fn write_keys(wire: &mut Wire, batch: usize) -> Option<Value> {
 
 #[test]
 fn keys_that_cannot_move_to_disk_do_not_shrink_the_store() {
-    let place = Place::new(1).with_capacity("0").with(BUDGET);
-    place.edit_config("[store]\n", "[store]\nkey_index = \"off\"\n");
+    let place = Place::new(1).with_capacity("0").with(BUDGET).without_key_index();
     let mut running = Cluster::serve(&place);
     let mut wire = Wire::connect(&place.addrs[0]);
     // They take 37 MiB of the heap, and more than that of the store's 64 MiB.
@@ -43,27 +42,17 @@ fn keys_that_cannot_move_to_disk_do_not_shrink_the_store() {
 
 #[test]
 fn the_status_reports_a_store_that_refuses_writes() {
-    for (sync, index, advice) in [
-        ("always", "auto", "run `star index on`, delete objects"),
-        ("always", "off", "; delete objects"),
-        ("off", "off", "; delete objects"),
-    ] {
+    for sync in ["always", "off"] {
         let settings = format!("[limits]\nvalue_bytes_max = \"64 KiB\"\n[journal]\nsync = \"{sync}\"");
-        let place = Place::new(1).with_capacity("2 MiB").with(&settings);
-        place.edit_config("[store]\n", &format!("[store]\nkey_index = \"{index}\"\n"));
+        let place = Place::new(1).with_capacity("2 MiB").with(&settings).without_key_index();
         let _running = Cluster::serve(&place);
-        if index == "auto" {
-            place.run(&["index", "off"]).expect(0);
-            let is_off = || place.run(&["--json", "index"]).expect(0).json()["servers"]["a"]["is_enabled"] == false;
-            wait_until("the server follows", is_off);
-        }
         let mut wire = Wire::connect(&place.addrs[0]);
         assert_eq!(
             (0..10).filter_map(|batch| write_keys(&mut wire, batch)).collect::<Vec<_>>().pop(),
             Some(json!("NO_SPACE"))
         );
         let text = place.run(&["status", "--check"]).expect(5).stdout;
-        assert!(text.starts_with("Degraded: the memory of a is full") && text.contains(advice), "{text}");
+        assert!(text.starts_with("Degraded: the memory of a is full") && text.contains("; delete objects"), "{text}");
         place.run(&["delete", "--prefix", "000", "--all"]).expect(0);
         wait_until("all is well", || place.run(&["status", "--check"]).code == Some(0));
     }
@@ -71,15 +60,15 @@ fn the_status_reports_a_store_that_refuses_writes() {
 
 #[test]
 fn a_store_without_free_entries_names_that_limit() {
-    let place = Place::new(1);
-    place.edit_config("[store]\n", "[store]\nentries_max = 64\nkey_index = \"off\"\n");
+    let place = Place::new(1).without_key_index();
+    place.edit_config("[store]\n", "[store]\nentries_max = 64\n");
     let _running = Cluster::serve(&place);
     let mut wire = Wire::connect(&place.addrs[0]);
     let mut set = |number: u32| wire.ask(&json!({"type": "SET", "key": format!("key-{number}"), "value": "v"}));
     wait_until("a key is accepted", || set(0)["status"] == "OK");
     let refusal = (1..200).map(set).find(|answer| answer["status"] != "OK").expect("a refusal").to_string();
     assert!(refusal.contains("no entries left") && refusal.contains("raise [store] entries_max"), "{refusal}");
-    assert!(!refusal.contains("memory") && !refusal.contains("star index on"), "{refusal}");
+    assert!(!refusal.contains("memory"), "{refusal}");
 }
 
 #[test]

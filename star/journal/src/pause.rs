@@ -21,8 +21,6 @@ pub enum Point {
     IndexCompaction,
     /// Before a snapshot, or a flush of a key index, is completed and frees log files.
     Snapshot,
-    /// Before a server reads whether its cluster has turned the key index on.
-    IndexChoice,
 }
 
 impl Point {
@@ -32,7 +30,6 @@ impl Point {
             Self::ValueCompaction => "value-compaction",
             Self::IndexCompaction => "index-compaction",
             Self::Snapshot => "checkpoint",
-            Self::IndexChoice => "index-choice",
         }
     }
 }

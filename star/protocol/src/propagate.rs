@@ -21,7 +21,7 @@ use super::{
     min_copies,
     replica::{Buffered, Replica},
     sessions::Standing,
-    space::{Allowance, free_entries_advice, free_memory_advice},
+    space::{Allowance, FREE_MEMORY_ADVICE},
 };
 
 /// What a server knows of a write when a copy of it arrives.
@@ -465,10 +465,10 @@ fn reject_for_space(cx: &mut Context<'_, impl Io>, asker: Asker, write: &NewWrit
         cx.shared.counters.no_space += 1;
         let name = &cx.config.name;
         let why = if full.free_bytes > full.wanted_bytes && !cx.store.has_free_entry() {
-            format!("the store of server {name} has no entries left for new keys. {}", free_entries_advice(cx.store))
+            format!("the store of server {name} has no entries left for new keys. Delete objects, or raise [store] entries_max")
         } else {
             let disk = if cx.store.has_disk_room() { "" } else { ", and so is its journal disk" };
-            format!("the memory of server {name} is full{disk}: {full}. {}", free_memory_advice(cx.store))
+            format!("the memory of server {name} is full{disk}: {full}. {FREE_MEMORY_ADVICE}")
         };
         ResponseBody::error(ErrorCode::NoSpace, format!("the write was not applied: {why}"))
     });

@@ -17,7 +17,7 @@ use star_core::{
     ids::{Seq, ServerId},
     message::ResponseBody,
     protocol::Effects,
-    store::{Store, prelude::*},
+    store::prelude::*,
     time::Time,
 };
 
@@ -41,22 +41,9 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// A member with a full disk leaves its stars within this time, if the others can continue without it.
 pub(crate) const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Returns what to do about [`ErrorCode::NoSpace`], if memory is full.
-pub(crate) fn free_memory_advice(store: &impl Store) -> String {
-    let advice = "or increase [store] capacity_bytes; if that is 0, free memory and space in [store] directory";
-    format!("Delete objects, {advice}{}", key_index_advice(store))
-}
-
-/// Returns what to do about [`ErrorCode::NoSpace`], if the store has no entry for a new key.
-pub(crate) fn free_entries_advice(store: &impl Store) -> String {
-    format!("Delete objects, or raise [store] entries_max{}", key_index_advice(store))
-}
-
-fn key_index_advice(store: &impl Store) -> &'static str {
-    let index = store.storage().map(|storage| storage.key_index);
-    let could_use_index = index.is_some_and(|index| !index.is_enabled && !index.is_off_by_setting);
-    if could_use_index { ". `star index on` lets keys move to disk" } else { "" }
-}
+/// What to do about [`ErrorCode::NoSpace`], if memory is full.
+pub(crate) const FREE_MEMORY_ADVICE: &str =
+    "Delete objects, or increase [store] capacity_bytes; if that is 0, free memory and space in [store] directory";
 
 /// What one replica knows of the space in its star.
 #[derive(Debug, Default)]
@@ -258,8 +245,7 @@ impl Replica {
             return refusal;
         } else {
             format!(
-                "the memory of a replica of star {star} is full, or it has reached [store] entries_max. {}",
-                free_memory_advice(cx.store)
+                "the memory of a replica of star {star} is full, or it has reached [store] entries_max. {FREE_MEMORY_ADVICE}"
             )
         };
         ResponseBody::error(ErrorCode::NoSpace, format!("the write was not applied: {why}"))

@@ -36,7 +36,7 @@ use tracing::{info, warn};
 use self::{
     confirmation::Confirmation,
     hosts::{Finding, Hosts, Launcher},
-    key_index::IndexSwitch,
+    key_index::CompactionRequests,
     ports::Ports,
     retirement::Retirement,
     security::{KeyThread, ServerKeys},
@@ -143,7 +143,7 @@ fn companions(
     plane: ControlPlane,
     credentials: Credentials,
     retirement: Option<Retirement>,
-    index_switch: Option<IndexSwitch>,
+    compaction_requests: Option<CompactionRequests>,
     confirmation: Option<Confirmation>,
     mut findings: Option<mpsc::Sender<Finding>>,
 ) -> Companions {
@@ -161,11 +161,11 @@ fn companions(
         }
     };
     let upgrade = migrate::guard_old_buckets(plane.client.clone(), credentials, cluster.clone());
-    let follow_switch = index_switch.map(|switch| switch.follow(plane.client.clone(), cluster));
+    let follow_requests = compaction_requests.map(|requests| requests.follow(plane.client.clone(), cluster));
     let report = plane::report(plane, trouble, server.handle());
     let task = async move {
-        if let Some(follow_switch) = follow_switch {
-            tokio::join!(report, upgrade, follow_switch);
+        if let Some(follow_requests) = follow_requests {
+            tokio::join!(report, upgrade, follow_requests);
         } else {
             tokio::join!(report, upgrade);
         }

@@ -10,7 +10,7 @@ use star_control::{LeaseConfig, PlanConfig, RedisFiles};
 use star_core::{
     Incarnation, ServerId,
     cluster::ServerInfo,
-    config::{Backend, Config, GroupAccess, KeyIndexMode, ReaderIo, SyncMode},
+    config::{Backend, Config, GroupAccess, ReaderIo, SyncMode},
     security::{KeyFolder, ServerMode},
     server::{BindError, Limits, bind_for},
 };
@@ -61,8 +61,6 @@ pub struct ServerOptions {
     pub store_group: GroupAccess,
     /// Whether to ask for pages of 2 MiB.
     pub store_huge_pages: bool,
-    /// Whether keys may move to an index in the journal when memory is short.
-    pub key_index: KeyIndexMode,
     /// The directory of the journal (write-ahead log); `None` turns journaling off.
     pub journal: Option<PathBuf>,
     /// Directories on further disks for large values. A start adds those that the journal has never had.
@@ -165,7 +163,6 @@ impl ServerOptions {
             store_entries_max: (config.store.entries_max > 0).then_some(config.store.entries_max),
             store_group: config.store.group,
             store_huge_pages: config.store.huge_pages,
-            key_index: config.store.key_index,
             journal: journal.clone().filter(|_| matches!(config.journal.sync, SyncMode::Always | SyncMode::Soon)),
             data_directories: config.journal.data_directories.clone(),
             disk_capacity_bytes: config.journal.capacity_bytes,

@@ -16,8 +16,15 @@ use star_readers::Readers;
 use tracing::info;
 
 use super::{
-    Node, StartError, companions, confirmation::Confirmation, hosts::Finding, journal, key_index::IndexSwitch, readers,
-    retirement::Retirement, stars, writers::WriteThread,
+    Node, StartError, companions,
+    confirmation::Confirmation,
+    hosts::Finding,
+    journal,
+    key_index::{self, CompactionRequests},
+    readers,
+    retirement::Retirement,
+    stars,
+    writers::WriteThread,
 };
 use crate::protocol::DropPolicy;
 
@@ -33,7 +40,7 @@ pub(super) struct PreparedServer {
     records_metrics: bool,
     /// Only the first write thread has one.
     gateways: Option<Registry>,
-    index_switch: Option<IndexSwitch>,
+    compaction_requests: Option<CompactionRequests>,
     confirmation: Option<Confirmation>,
     /// Set if the server has nothing that depends on its number of stars, and may take another.
     findings: Option<mpsc::Sender<Finding>>,
@@ -101,7 +108,8 @@ impl PreparedServer {
             }
             None => journal::open_without_journal(options.unused_journal, node, &store_options, options.lose_objects)?,
         };
-        let journal::OpenedNode { node, found, facts, is_durable, failing, hold } = opened;
+        let journal::OpenedNode { mut node, found, facts, is_durable, failing, hold } = opened;
+        key_index::enable(&mut node);
         let store = node.store();
         let incarnation = node.config().incarnation;
         let mut limits = options.limits;
@@ -152,7 +160,7 @@ impl PreparedServer {
         let has_objects = host.store.objects > 0 && !options.lose_objects;
         Ok(Self {
             findings: (options.adopts_stars && !has_bound_journal && !has_objects).then_some(findings),
-            index_switch: IndexSwitch::configure(&node, options.key_index, options.journal.as_deref()),
+            compaction_requests: CompactionRequests::of(&node),
             confirmation: hold.map(|hold| Confirmation::new(&host, hold)),
             listener,
             host,
@@ -202,7 +210,15 @@ impl PreparedServer {
             if let Some(registry) = self.gateways {
                 server.track_gateways(registry);
             }
-            companions(server, plane, credentials, retirement, self.index_switch, self.confirmation, self.findings)
+            companions(
+                server,
+                plane,
+                credentials,
+                retirement,
+                self.compaction_requests,
+                self.confirmation,
+                self.findings,
+            )
         };
         Host::start_with_assumed_stars(self.listener, self.host, move || self.node, companions, on_other_stars)
     }

@@ -10,7 +10,7 @@ const RELEASED: &str = include_str!("released.jsonl");
 
 /// A document of the present format that has every field.
 const EVERY_FIELD: &str = r#"{
-    "format": 4, "cluster": "c-9", "key_index_by_default": true, "min_copies": 2,
+    "format": 4, "cluster": "c-9", "min_copies": 2,
     "servers": [{
         "id": 0, "name": "a.1", "addr": "host:7000", "incarnation": 9, "pid": 1, "store": "/dev/shm/a", "journals": true,
         "machine": "a", "standing": "draining", "unreachable": [1], "slow_peers": [2], "overdue_peers": [2], "flapping_peers": [3],
@@ -57,6 +57,14 @@ fn every_field_keeps_its_name() {
 }
 
 #[test]
+fn a_retired_field_is_ignored() {
+    let document: Value = serde_json::from_str(EVERY_FIELD).unwrap();
+    let mut stored = document.clone();
+    stored["key_index_by_default"] = json!(true);
+    assert_eq!(decode(&stored), decode(&document));
+}
+
+#[test]
 fn the_document_of_each_release_is_converted_whole() {
     let releases = ["0.1.0", "0.1.1", "0.1.2", "0.2.0", "0.3.0", "0.3.0"];
     assert_eq!(RELEASED.lines().count(), releases.len());
@@ -67,9 +75,6 @@ fn the_document_of_each_release_is_converted_whole() {
         expected["lacks_guards"] = json!(true);
         if release == "0.1.1" {
             expected["servers"][0]["may_be_durable"] = json!(true);
-        }
-        if release >= "0.2.0" {
-            expected["key_index_by_default"] = json!(true);
         }
         assert_eq!(without_levels(serde_json::to_value(&state).unwrap()), expected, "{release}");
         assert_eq!(ClusterState::decode(&state.encode()), Ok(state), "{release}");

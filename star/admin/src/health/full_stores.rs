@@ -38,12 +38,8 @@ fn problem<'a>(
     last_step: &str,
     cause: fn(String) -> String,
 ) -> Option<Problem> {
-    let full: Vec<&ServerStatus> = full.collect();
-    let names: Vec<&str> = full.iter().map(|own| own.name.as_str()).collect();
-    // Only a server with a journal can have a key index.
-    let could_use_index = full.iter().any(|own| own.journal.is_some() && !own.storage.key_index.is_off_by_setting);
-    let first_step = if could_use_index { "run `star index on`, " } else { "" };
-    let action = format!("{first_step}delete objects, or {last_step}");
+    let names: Vec<&str> = full.map(|own| own.name.as_str()).collect();
+    let action = format!("delete objects, or {last_step}");
     (!names.is_empty()).then(|| Problem::new(ProblemKind::StoreFull, &names, cause(list(&names)), action))
 }
 

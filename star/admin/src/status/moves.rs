@@ -186,7 +186,7 @@ impl WaitingMoves {
                 None => format!("free disk space on {server} or run `star disk add` there"),
             },
             Shortage::Memory => format!("give {server} more memory or a larger [store] capacity_bytes"),
-            Shortage::Keys => format!("give {server} a larger store or run `star index on`"),
+            Shortage::Keys => format!("give {server} a larger store"),
             Shortage::Postponed => format!("give {server} more space and restart it"),
         };
         let undo = self.draining.iter().map(|name| format!("; `star server drain {name} --undo` cancels the drain"));

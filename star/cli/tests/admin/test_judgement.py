@@ -38,8 +38,9 @@ def await_agreement(star: Deployment, level: str, problems: list[str], advice: l
 def test_a_full_store_is_reported_until_objects_are_deleted(
     star: Deployment, limit: str, value_bytes: int, cause: bytes
 ) -> None:
-    small_values = '[limits]\nvalue_bytes_max = "64 KiB"'
-    star.configure("a", f'[control]\nbootstrap_wait_ms = 0\n{small_values}\n[store]\nkey_index = "off"\n{limit}')
+    # The key index does not support keys of that size, so no key moves to disk.
+    sizes = '[limits]\nvalue_bytes_max = "64 KiB"\nkey_bytes_max = "64 KiB"'
+    star.configure("a", f"[control]\nbootstrap_wait_ms = 0\n{sizes}\n[store]\n{limit}")
     star.start("a")
     star.await_ready("a")
     await_agreement(star, "ok", [], [])

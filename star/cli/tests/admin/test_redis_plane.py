@@ -23,7 +23,7 @@ def test_commands_find_the_control_plane_on_redis(star: Deployment) -> None:
     start_on_redis(star, "--appendonly", "yes", "--appendfsync", "always")
     star.await_ready("a")
     assert b"held" in star.run("server", "list")
-    star.run("index", "off")
+    star.run("index", "compact")
     # These may be the servers of another configuration, with another Redis.
     assert b'backend = "redis"' in star.attempt("server", "list", "--connect", star.addrs["a"]).stderr
     star.run("keys", "init")

@@ -23,7 +23,7 @@ pub(crate) fn place_for(cell: Cell) -> Place {
     let place =
         Place::new(cell.servers).with_lease(LEASE).with_cluster(&format!("stars = {STARS}\nreplicas = {replicas}"));
     if has_cold_keys(cell) {
-        place.edit_config("[store]\n", "[store]\nentries_max = 160\nkey_index = \"on\"\n");
+        place.edit_config("[store]\n", "[store]\nentries_max = 160\n");
     }
     place.with_capacity(if cell.has_large_files() { "32 MiB" } else { "1 MiB" }).with(&format!(
         "[control]\nlease_drift_margin_ms = 120\n\

@@ -39,8 +39,7 @@ fn fill(cluster: &CellCluster, keys: &mut BTreeSet<String>, prefix: &str, bytes:
 #[test]
 fn a_full_store_restarts_after_churn() {
     let cell = Cell::all()[0];
-    let place = place_for(cell);
-    place.edit_config("[store]\n", "[store]\nkey_index = \"off\"\n");
+    let place = place_for(cell).without_key_index();
     let mut cluster = CellCluster::new(&place, cell);
     let mut keys = BTreeSet::new();
     cluster.start_all();

@@ -325,8 +325,9 @@ fn only_an_admin_key_writes_the_s3_entry() {
 
 #[test]
 fn only_an_admin_key_uses_the_reserve() {
-    let cluster = KeysCluster::stopped(1, "");
-    cluster.edit_config("[store]\n", "[store]\nentries_max = 8\nkey_index = \"off\"\n");
+    // The key index does not support keys of that size, so the store gets full.
+    let cluster = KeysCluster::stopped(1, "[limits]\nkey_bytes_max = \"64 KiB\"");
+    cluster.edit_config("[store]\n", "[store]\nentries_max = 8\n");
     cluster.keys(&["init"]);
     let cluster = cluster.started();
     let writer = cluster.client(Some(&cluster.add_key("writer", &["--write", ""])));

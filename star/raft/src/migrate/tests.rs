@@ -120,7 +120,6 @@ fn the_store_of_each_release_opens_whole() {
         let plane = recovery::read(&options(old.write().path())).unwrap();
         let state = ClusterState::decode(&plane.document.unwrap().value).unwrap();
         assert_eq!((state.name(), state.servers.len(), plane.voters.len()), ("golden", 1, 1), "{name}");
-        assert_eq!(state.key_index_by_default, name >= "0.2.0", "{name}");
     }
 }
 

@@ -18,10 +18,7 @@ mod reclaim;
 use std::{
     cell::{Cell, RefCell},
     collections::{BTreeMap, BTreeSet},
-    sync::{
-        Arc,
-        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
-    },
+    sync::{Arc, atomic::AtomicU64},
 };
 
 use compact_str::CompactString;
@@ -45,13 +42,7 @@ pub(crate) struct ColdKeys {
     /// The number of stars in the cluster.
     star_count: u16,
     /// Whether a star may get an index.
-    pub(super) is_enabled: Arc<AtomicBool>,
-    /// Whether the server's own settings keep `is_enabled` false.
-    pub(super) is_off_by_setting: Cell<bool>,
-    /// Whether `is_enabled` has yet to get the cluster's choice. It is cleared only when a turn begins.
-    pub(super) is_undecided: Cell<bool>,
-    /// Whether `is_enabled` has the cluster's choice. Any thread may set it.
-    pub(super) is_choice_applied: Arc<AtomicBool>,
+    pub(super) is_enabled: bool,
     /// The stars that have an index, or whose first flush is in flight.
     pub(super) stars: BTreeMap<StarId, StarIndex>,
     /// Counts the flushes. A read of an index is tagged with it.
@@ -166,17 +157,12 @@ impl ColdKeys {
     /// Returns whether the protocol may have to wait for an index, or for its first flush.
     #[inline]
     pub(super) fn affects_requests(&self) -> bool {
-        !self.is_unused() || self.has_many_keys || self.last_shortage.is_some() || self.is_undecided.get()
-    }
-
-    /// Returns whether the index is on, or may turn out to be.
-    pub(super) fn may_be_enabled(&self) -> bool {
-        self.is_undecided.get() || self.is_enabled.load(Relaxed)
+        !self.is_unused() || self.has_many_keys || self.last_shortage.is_some()
     }
 
     /// Returns whether keys move to disk when memory is short.
     pub(super) fn may_evict_keys(&self) -> bool {
-        self.is_enabled.load(Relaxed) || !self.is_unused()
+        self.is_enabled || !self.is_unused()
     }
 
     pub(super) fn has_index(&self, star: StarId) -> bool {
@@ -234,8 +220,7 @@ impl ColdKeys {
     /// `lacks_space` returns whether the disk is too full for a star's flush.
     pub(super) fn status(&self, resident_keys: u64, lacks_space: impl Fn(StarId) -> bool) -> KeyIndexStatus {
         KeyIndexStatus {
-            is_enabled: self.is_enabled.load(Relaxed),
-            is_off_by_setting: self.is_off_by_setting.get(),
+            is_enabled: self.is_enabled,
             resident_keys,
             cold_keys: self.count(),
             bytes: self.trees().map(|tree| tree.bytes()).sum(),

@@ -306,7 +306,7 @@ impl store::Journal for MappedStore {
     fn storage(&self) -> Option<StorageStatus> {
         let mut storage = self.journaling.as_ref()?.engine.storage();
         storage.key_index = self.key_index_status();
-        storage.is_memory_full = !self.cold.may_be_enabled() && self.is_close_to_reserve();
+        storage.is_memory_full = !self.cold.is_enabled && self.is_close_to_reserve();
         self.tiering.faults.describe(&mut storage.disks);
         Some(storage)
     }

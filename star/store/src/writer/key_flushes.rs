@@ -2,10 +2,7 @@
 
 use std::{
     collections::BTreeSet,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, AtomicU64},
-    },
+    sync::{Arc, atomic::AtomicU64},
 };
 
 use star_core::{Key, StarId, Time, object::Catalog, planted::is_planted, storage::KeyIndexStatus, store::prelude::*};
@@ -15,24 +12,11 @@ use tracing::info;
 use super::{MappedStore, cold::flushes::SnapshotKind, keys::keys_in_order};
 
 impl MappedStore {
-    /// Returns the flag that lets keys move to a key index when memory is short. It is off at first, and any thread may change it.
+    /// Lets keys move to a key index when memory is short. No key may then exceed [`star_journal::INDEXED_KEY_BYTES_MAX`].
     ///
     /// A store with a journal uses an existing index in any case, until that star's keys fit into memory.
-    pub fn key_index_switch(&self) -> Arc<AtomicBool> {
-        Arc::clone(&self.cold.is_enabled)
-    }
-
-    /// Records that the server's own settings keep the key index off, so that nothing advises `star index on`.
-    pub fn mark_key_index_off_by_setting(&self) {
-        self.cold.is_off_by_setting.set(true);
-    }
-
-    /// Records that [the switch](Self::key_index_switch) is not set yet. Returns a flag to set afterwards, with release ordering.
-    ///
-    /// Until then no star gets an index, and a write that lacks memory is told to retry.
-    pub fn mark_key_index_undecided(&self) -> Arc<AtomicBool> {
-        self.cold.is_undecided.set(true);
-        Arc::clone(&self.cold.is_choice_applied)
+    pub fn enable_key_index(&mut self) {
+        self.cold.is_enabled = true;
     }
 
     /// Returns the stars of which the replay has needed keys that their indexes could not read. If there are any, this store is not

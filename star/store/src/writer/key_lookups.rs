@@ -121,7 +121,7 @@ impl KeyIndex for MappedStore {
     }
 
     fn will_have_space(&self, value_bytes: usize) -> bool {
-        self.cold.may_be_enabled()
+        self.cold.is_enabled
             && value_bytes as u64 <= self.allocator.limit_bytes() / 16
             && self.has_disk_room()
             && self.journaling.as_ref().is_some_and(|journaling| !journaling.is_idle)

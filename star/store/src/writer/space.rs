@@ -1,7 +1,5 @@
 //! Measures the size of each star in a store, and the space that is left for further ones.
 
-use std::sync::atomic::Ordering::Relaxed;
-
 use star_core::{
     StarId,
     object::CHUNK_BYTES,
@@ -39,7 +37,7 @@ impl MappedStore {
             let (free_bytes, reserved_bytes) = journaling.engine.free_and_reserved_bytes();
             // The reserve grows by a star's first snapshot.
             let snapshot_bytes = copies.iter().map(|copy| copy.size.resident_bytes).max().unwrap_or(0);
-            if self.cold.is_enabled.load(Relaxed) {
+            if self.cold.is_enabled {
                 free = Amount::UNLIMITED;
             }
             free.bytes = free_bytes.saturating_sub(reserved_bytes).min(Amount::UNLIMITED.bytes);

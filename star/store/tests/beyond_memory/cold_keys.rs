@@ -9,7 +9,6 @@ use std::{
     os::unix::fs::FileExt,
     path::{Path, PathBuf},
     process::Command,
-    sync::atomic::Ordering::Relaxed,
 };
 
 use star_core::{
@@ -32,8 +31,8 @@ fn few_entries() -> Stopped {
 }
 
 fn start(stopped: Stopped) -> Server {
-    let server = stopped.start();
-    server.store.key_index_switch().store(true, Relaxed);
+    let mut server = stopped.start();
+    server.store.enable_key_index();
     server
 }
 
@@ -157,7 +156,7 @@ fn fetched_keys_and_scans_need_no_blocking_read() {
 }
 
 #[test]
-fn without_the_switch_a_full_store_refuses_keys_and_creates_no_index() {
+fn a_full_store_that_may_not_use_an_index_refuses_keys_and_creates_none() {
     let mut server = few_entries().start();
     let refused = (0..KEYS).filter(|number| {
         server.end_turn();

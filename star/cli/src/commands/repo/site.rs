@@ -40,8 +40,6 @@ struct Site {
     servers: Vec<Server>,
     /// The values that the servers used, by their keys in the configuration.
     settings: BTreeMap<String, u64>,
-    /// The choice of `star index`, if an operator has made one.
-    key_index: Option<bool>,
     /// The configuration file of the command that made the run.
     config_file: Option<Secret>,
     /// Whether the cluster required keys.
@@ -181,7 +179,7 @@ mod tests {
         let record = json!({
             "format": format, "name": "prod", "settings": {"cluster.stars": 8}, "is_closed": true, "unsaved": [],
             "servers": [{"name": "a", "addr": "10.0.0.1:7000", "zone": "", "is_witness": false}],
-            "keys": {"folder": {file: "hunter2"}, "export": ""}, "of_a_later_release": 1,
+            "keys": {"folder": {file: "hunter2"}, "export": ""}, "key_index": false, "of_a_later_release": 1,
         });
         record.to_string().into_bytes()
     }

@@ -3,7 +3,7 @@
 //! One hand sweeps the pages in order, and new blocks fill the pages behind it, so the oldest keys go first. A key that is still
 //! in use comes back with its next read. That costs about as much as the detour through the server by which CLOCK would detect its use.
 
-use std::{sync::atomic::Ordering::Relaxed, time::Duration};
+use std::time::Duration;
 
 use star_core::{Clock, Key, Time, planted::is_planted};
 
@@ -184,7 +184,7 @@ impl ColdKeys {
 
     /// Records an allocation that has failed. Returns whether a flush may help. `has_entry`: the store has one for a further key.
     pub(crate) fn record_shortage(&mut self, occupancy: Occupancy, has_entry: bool) -> bool {
-        if !self.is_enabled.load(Relaxed) {
+        if !self.is_enabled {
             return false;
         }
         self.is_out_of_memory = !self.fits_all_keys(occupancy);

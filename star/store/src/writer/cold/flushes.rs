@@ -1,13 +1,6 @@
 //! Decides when a star gets a key index, a flush of it, or a snapshot file again, and handles the end of a flush.
 
-use std::{
-    collections::BTreeSet,
-    sync::{
-        Arc,
-        atomic::Ordering::{Acquire, Relaxed},
-    },
-    time::Duration,
-};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use star_core::{
     StarId, Time,
@@ -60,10 +53,7 @@ impl ColdKeys {
             self.last_turn = (last_turn, now);
         }
         self.last_shortage.take_if(|time| now.since(*time) > SHORTAGE_LASTS);
-        if self.is_choice_applied.load(Acquire) {
-            self.is_undecided.set(false);
-        }
-        self.has_many_keys = self.is_enabled.load(Relaxed) && !occupancy.has_few_keys();
+        self.has_many_keys = self.is_enabled && !occupancy.has_few_keys();
         // Its end outdates the scans in flight. With many stars, flushes can follow each other faster than a listing ends.
         let is_awaited = self.in_flight.is_some() && self.cache.has_repeated_scan();
         self.end_held_since = is_awaited.then(|| self.end_held_since.unwrap_or(now));
@@ -98,7 +88,7 @@ impl ColdKeys {
     }
 
     pub(crate) fn needs_more_indexes(&self, occupancy: Occupancy) -> bool {
-        self.is_enabled.load(Relaxed) && (self.is_out_of_memory || occupancy.is_high())
+        self.is_enabled && (self.is_out_of_memory || occupancy.is_high())
     }
 
     fn wanted_flush(

@@ -1,6 +1,10 @@
 //! Tests that deletes reach the key index, and that long scans delay neither single keys nor themselves.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
 
 use star_core::Clock;
 use star_journal::{IndexJob, IndexResult, RemovedKeys};

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use star::StarClient;
-use star_control::{ServerRecord, key_index};
+use star_control::ServerRecord;
 use star_core::{bounded, config::Config, security::Secret, text};
 
 use super::{
@@ -43,13 +43,12 @@ pub(crate) async fn collect(global: &GlobalArgs, client: &StarClient) -> Result<
             Err(error) => report("the client keys and the key folder", error),
         }
     }
-    let mut key_index = None;
     // Without the folder, the servers would count a refusal or a client without a key.
     if keys.is_some() || !survey.has_key_folder() {
-        let read = async || Ok::<_, CliError>(key_index::read_choice(&survey.plane(global, &config).await?).await?);
-        match Box::pin(retry(PLANE_TIMEOUT, read)).await {
-            Ok(choice) => key_index = choice,
-            Err(error) => report("the setting of `star index`", error),
+        // This adds the settings that no status has.
+        let connected = Box::pin(retry(PLANE_TIMEOUT, async || survey.plane(global, &config).await)).await;
+        if let Err(error) = connected {
+            report("some settings of the servers", error);
         }
     }
     let config_file = read_config_file(global, &config, &survey).unwrap_or_else(|error| {
@@ -68,7 +67,6 @@ pub(crate) async fn collect(global: &GlobalArgs, client: &StarClient) -> Result<
         is_open: survey.is_open,
         lacks_keys: keys.is_none() && survey.has_key_folder(),
         settings: survey.settings,
-        key_index,
         config_file,
         keys,
         single,

@@ -11,6 +11,9 @@ use crate::error::CliError;
 /// Settings that are wrong on a new machine. With a path at which it finds no key folder, a server would start open.
 const REMOVED: [(&str, &str); 3] = [("cluster", "keys_directory"), ("client", "key_file"), ("server", "zone")];
 
+/// Settings that a file saved by an earlier release may have, and that this one refuses.
+const RETIRED: [(&str, &str); 1] = [("store", "key_index")];
+
 /// Returns the saved file, if there is one, with the servers and the settings that the cluster had.
 pub(super) fn text(site: &Site) -> Result<String, CliError> {
     let saved = site.config_file.as_ref().map_or("", |text| text.expose());
@@ -18,7 +21,7 @@ pub(super) fn text(site: &Site) -> Result<String, CliError> {
     // The parser's error may quote a password.
     let mut document: DocumentMut =
         saved.parse().map_err(|_| CliError::new("the saved configuration file is not valid TOML"))?;
-    for (section, key) in REMOVED {
+    for (section, key) in REMOVED.into_iter().chain(RETIRED) {
         if let Some(table) = document.as_table_mut().get_mut(section).and_then(Item::as_table_like_mut) {
             table.remove(key);
         }
@@ -83,6 +86,12 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, text(&serde_json::from_value(site).unwrap()).unwrap()).unwrap();
         Config::load(Some(file.path()), std::iter::empty(), &[]).unwrap()
+    }
+
+    #[test]
+    fn a_saved_file_loses_its_retired_settings() {
+        let saved = "[store]\nentries_max = 500\nkey_index = \"off\"\n";
+        assert_eq!(load(Some(saved)).store.entries_max, 500);
     }
 
     #[test]

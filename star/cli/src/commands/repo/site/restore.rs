@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde_json::json;
 use star::StarClient;
 use star_backup::repository::format::Header;
-use star_control::{Plane, Revision, key_index, settings::Setting};
+use star_control::{Plane, Revision, settings::Setting};
 use star_core::{
     config::Config,
     security::{KeyRecord, Keyring, Secret},
@@ -246,13 +246,6 @@ async fn restore_settings(plane: &Plane, site: &Site, survey: &Survey, dry_run: 
         let apply = async || cluster_settings::apply(plane, &[(setting, value)]).await.map(drop);
         let outcome = if dry_run { Ok(()) } else { Box::pin(retry(STALL_MAX, apply)).await };
         changes.record(key, value_text(setting, value), outcome);
-    }
-    if let Some(is_on) = site.key_index
-        && key_index::read_choice(plane).await != Ok(Some(is_on))
-    {
-        let apply = async || key_index::write_choice(plane, is_on).await.map_err(CliError::from);
-        let outcome = if dry_run { Ok(()) } else { Box::pin(retry(STALL_MAX, apply)).await };
-        changes.record("the key index", if is_on { "on" } else { "off" }.to_owned(), outcome);
     }
 }
 
