@@ -12,7 +12,15 @@ use crate::error::CliError;
 const REMOVED: [(&str, &str); 3] = [("cluster", "keys_directory"), ("client", "key_file"), ("server", "zone")];
 
 /// Settings that a file saved by an earlier release may have, and that this one refuses.
-const RETIRED: [(&str, &str); 1] = [("store", "key_index")];
+const RETIRED: [(&str, &str); 7] = [
+    ("replication", "route"),
+    ("replication", "dirty_reads"),
+    ("replication", "chain_from_bytes"),
+    ("replication", "piece_bytes"),
+    ("replication", "repair_after_ms"),
+    ("store", "keep"),
+    ("store", "key_index"),
+];
 
 /// Returns the saved file, if there is one, with the servers and the settings that the cluster had.
 pub(super) fn text(site: &Site) -> Result<String, CliError> {
@@ -90,7 +98,8 @@ mod tests {
 
     #[test]
     fn a_saved_file_loses_its_retired_settings() {
-        let saved = "[store]\nentries_max = 500\nkey_index = \"off\"\n";
+        let saved = "[replication]\nroute = \"auto\"\ndirty_reads = \"wait\"\nchain_from_bytes = 1\npiece_bytes = 1\n\
+                     repair_after_ms = 1\n[store]\nentries_max = 500\nkeep = true\nkey_index = \"off\"\n";
         assert_eq!(load(Some(saved)).store.entries_max, 500);
     }
 
