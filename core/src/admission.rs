@@ -169,7 +169,7 @@ pub fn stars_of_list(named: &[StarId], count: u16) -> Result<BTreeSet<StarId>, R
     }
 }
 
-/// The response of CRAQ and the Raft store to a [`crate::message::ObjectRequest`].
+/// The response of CRAQ and the Raft store to a `SCAN` or a [`crate::message::ObjectRequest`].
 pub fn only_plain_objects() -> ResponseBody {
     ResponseBody::error(ErrorCode::Disabled, "this server stores only plain values; use SET, GET, DELETE and LIST")
 }

@@ -6,7 +6,7 @@ use serde_json::Value;
 use star_core::{
     ClientId, ErrorCode, Key, RequestId, StarId, Version,
     message::{
-        Asked, Condition, Fault, ManyEntry, Request, RequestBody, Response, ResponseBody, SetEntry, Wire,
+        Asked, Condition, Fault, ListRequest, ManyEntry, Request, RequestBody, Response, ResponseBody, SetEntry, Wire,
         frame::{self, Decoder, Frame, FrameError, FrameKind},
         from_postcard, json, to_postcard,
     },
@@ -74,6 +74,20 @@ fn any_encoding() -> impl Strategy<Value = Encoding> {
     prop_oneof![Just(Encoding::Raw), Just(Encoding::Json)]
 }
 
+fn any_list() -> impl Strategy<Value = ListRequest> {
+    let text = any::<Option<String>>;
+    (any::<String>(), text(), any::<u32>(), vec(any::<u16>(), 0..5), text(), vec(any::<String>(), 0..3)).prop_map(
+        |(prefix, after, limit, stars, delimiter, within)| ListRequest {
+            prefix: prefix.into(),
+            after: after.map(Into::into),
+            limit,
+            stars: stars.into_iter().map(StarId).collect(),
+            delimiter: delimiter.map(Into::into),
+            within: within.into_iter().map(Into::into).collect(),
+        },
+    )
+}
+
 fn any_request() -> impl Strategy<Value = RequestBody> {
     prop_oneof![
         any_key().prop_map(|key| RequestBody::Get { key }),
@@ -85,14 +99,7 @@ fn any_request() -> impl Strategy<Value = RequestBody> {
             condition,
             request_id
         }),
-        (any::<String>(), any::<Option<String>>(), any::<u32>(), vec(any::<u16>(), 0..5)).prop_map(
-            |(prefix, after, limit, stars)| RequestBody::List {
-                prefix: prefix.into(),
-                after: after.map(Into::into),
-                limit,
-                stars: stars.into_iter().map(StarId).collect(),
-            }
-        ),
+        any_list().prop_map(|list| RequestBody::List(Box::new(list))),
         vec(any_key(), 0..5).prop_map(|keys| RequestBody::GetMany { keys }),
         (vec((any_key(), any_encoding(), any::<u32>(), any::<u64>()), 0..5), any_id()).prop_map(
             |(parts, request_id)| {

@@ -166,7 +166,7 @@ fn head_addr(state: &ClusterState, body: &RequestBody) -> Option<String> {
         RequestBody::Get { key } | RequestBody::Set { key, .. } | RequestBody::Delete { key, .. } => Some(key),
         RequestBody::SetMany { entries, .. } => entries.first().map(|entry| &entry.key),
         RequestBody::GetMany { keys } => keys.first(),
-        RequestBody::List { .. } | RequestBody::Status | RequestBody::Object(_) => None,
+        RequestBody::List(_) | RequestBody::Status | RequestBody::Object(_) => None,
     };
     let star = key.map_or(0, |key| usize::from(key.star(stars).0));
     let head = Chain::of(&state.stars[star]).head()?;

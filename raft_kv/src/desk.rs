@@ -74,7 +74,10 @@ impl Desk {
             return Err(ResponseBody::error(ErrorCode::Overloaded, "too many requests are queued; retry later"));
         }
         match request.body {
-            RequestBody::Get { .. } | RequestBody::GetMany { .. } | RequestBody::List { .. } => {
+            RequestBody::List(ref list) if list.delimiter.is_some() || !list.within.is_empty() => {
+                return Err(star_core::admission::only_plain_objects());
+            }
+            RequestBody::Get { .. } | RequestBody::GetMany { .. } | RequestBody::List(_) => {
                 if let RequestBody::GetMany { keys } = &request.body {
                     refuse(refuse_parts(keys.len()))?;
                 }
@@ -209,7 +212,7 @@ pub(crate) fn read(machine: &Machine, body: &RequestBody) -> Response {
         RequestBody::Get { key } => one(key),
         RequestBody::GetMany { keys } => many(keys.iter().map(one)),
         // There is one log and so no stars: who asks for some is told everything.
-        RequestBody::List { prefix, after, limit, stars: _ } => machine.list(prefix, after.as_deref(), *limit).into(),
+        RequestBody::List(list) => machine.list(&list.prefix, list.after.as_deref(), list.limit).into(),
         _ => ResponseBody::error(
             ErrorCode::Internal,
             "internal error: a request in the read queue is not a read. Please report this bug",

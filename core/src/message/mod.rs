@@ -24,7 +24,7 @@ pub use object::{ObjectRequest, ObjectResponse, ReadPart, WriteOptions};
 pub use peer::{NoMessage, PeerMessage};
 #[cfg(feature = "server")]
 pub(crate) use request::decode_set;
-pub use request::{Condition, Request, RequestBody, SetEntry};
+pub use request::{Condition, ListRequest, Request, RequestBody, SetEntry};
 pub use response::{ManyEntry, Response, ResponseBody};
 
 /// A message that travels in a compact frame: a header in postcard, and bytes as the frame's tail.

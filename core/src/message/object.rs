@@ -77,42 +77,11 @@ pub enum ObjectRequest {
         /// The part of the chunk.
         range: ByteRange,
     },
-    /// Lists objects with their descriptions.
-    Scan {
-        /// What the keys begin with.
-        prefix: CompactString,
-        /// The last entry of the previous page.
-        after: Option<CompactString>,
-        /// Keys that contain this after the prefix are combined into common prefixes. Empty for none.
-        delimiter: CompactString,
-        /// The most entries to return.
-        limit: u32,
-        /// Only keys of these stars; of all if it is empty.
-        #[serde(deserialize_with = "bounded::list::<_, _, LIST_MAX>")]
-        stars: Vec<StarId>,
-    },
     /// Deletes the first objects whose keys begin with a prefix, each by itself.
     DeletePrefix {
         /// What the keys begin with.
         prefix: CompactString,
         /// The most objects to delete.
-        limit: u32,
-        /// Only keys of these stars; of all if it is empty.
-        #[serde(deserialize_with = "bounded::list::<_, _, LIST_MAX>")]
-        stars: Vec<StarId>,
-    },
-    /// A `List` or a `Scan` of only some parts of its prefix. A server makes it from the request of a client that may read only those.
-    ListWithin {
-        /// The parts: longer prefixes in ascending order, of which none contains another.
-        #[serde(deserialize_with = "bounded::list::<_, _, { 1 << 16 }>")]
-        within: Vec<CompactString>,
-        /// What the keys begin with.
-        prefix: CompactString,
-        /// The last entry of the previous page.
-        after: Option<CompactString>,
-        /// The delimiter of a `Scan`; `None` for a `List`.
-        delimiter: Option<CompactString>,
-        /// The most entries to return.
         limit: u32,
         /// Only keys of these stars; of all if it is empty.
         #[serde(deserialize_with = "bounded::list::<_, _, LIST_MAX>")]
@@ -237,12 +206,7 @@ impl ObjectRequest {
             | Self::SetGuard { key, .. }
             | Self::Read { key, .. }
             | Self::ReadChunk { key, .. } => Some(key),
-            Self::Scan { .. }
-            | Self::DeletePrefix { .. }
-            | Self::ListWithin { .. }
-            | Self::Time
-            | Self::TestWrite { .. }
-            | Self::Scrub { .. } => None,
+            Self::DeletePrefix { .. } | Self::Time | Self::TestWrite { .. } | Self::Scrub { .. } => None,
         }
     }
 
@@ -257,9 +221,7 @@ impl ObjectRequest {
             Self::Read { .. }
             | Self::CheckSpace { .. }
             | Self::ReadChunk { .. }
-            | Self::Scan { .. }
             | Self::DeletePrefix { .. }
-            | Self::ListWithin { .. }
             | Self::Time
             | Self::TestWrite { .. }
             | Self::Scrub { .. } => None,

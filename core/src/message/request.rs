@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{ObjectRequest, Wire, from_postcard, to_postcard};
 use crate::{
+    bounded,
     ids::{ClientId, RequestId, StarId, Version},
     key::{Key, KeyRef},
     store::Encoding,
@@ -48,18 +49,8 @@ pub enum RequestBody {
         /// Names the write, so that it takes effect once.
         request_id: RequestId,
     },
-    /// The keys that begin with `prefix` and sort after `after`, in order.
-    List {
-        /// What the keys begin with; empty for all.
-        prefix: CompactString,
-        /// The last key of the page before.
-        after: Option<CompactString>,
-        /// The most keys to return.
-        limit: u32,
-        /// Only keys of these stars; of all if it is empty. A server that does not serve every star can be asked for
-        /// those that it serves.
-        stars: Vec<StarId>,
-    },
+    /// List a page of keys, with or without their descriptions.
+    List(Box<ListRequest>),
     /// Read several keys; each by itself is linearizable, together they are no snapshot.
     GetMany {
         /// The keys.
@@ -76,6 +67,35 @@ pub enum RequestBody {
     Status,
     /// A request about objects with attributes, expiry times or chunks.
     Object(Box<ObjectRequest>),
+}
+
+/// Asks for the keys that begin with `prefix` and sort after `after`, in order.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ListRequest {
+    /// What the keys begin with; empty for all.
+    pub prefix: CompactString,
+    /// The last entry of the previous page.
+    pub after: Option<CompactString>,
+    /// The most entries to return.
+    pub limit: u32,
+    /// Only keys of these shards; of all if it is empty. A server can list only the shards that it serves.
+    #[serde(deserialize_with = "bounded::list::<_, _, { 1 << 16 }>")]
+    pub stars: Vec<StarId>,
+    /// `None` asks for the keys alone, and a delimiter for their descriptions too.
+    ///
+    /// Keys that contain it after the prefix are combined into common prefixes. An empty one combines nothing.
+    pub delimiter: Option<CompactString>,
+    /// Only keys under these longer prefixes, unless it is empty. They are in ascending order, and none contains another.
+    ///
+    /// A server sets them for a client that may read only those.
+    #[serde(deserialize_with = "bounded::list::<_, _, { 1 << 16 }>")]
+    pub within: Vec<CompactString>,
+}
+
+impl From<ListRequest> for Request {
+    fn from(list: ListRequest) -> Self {
+        RequestBody::List(Box::new(list)).into()
+    }
 }
 
 /// One write of a `SetMany`.
@@ -121,7 +141,7 @@ impl RequestBody {
                 Some(request_id)
             }
             Self::Object(request) => request.request_id_mut(),
-            Self::Get { .. } | Self::GetMany { .. } | Self::List { .. } | Self::Status => None,
+            Self::Get { .. } | Self::GetMany { .. } | Self::List(_) | Self::Status => None,
         }
     }
 }

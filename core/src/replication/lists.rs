@@ -9,7 +9,7 @@ use crate::{
     error::ErrorCode,
     ids::StarId,
     key::Key,
-    message::{ObjectResponse, ResponseBody},
+    message::{ListRequest, ObjectResponse, ResponseBody},
     object::ListEntry,
     protocol::Token,
     security::PREFIXES_MAX,
@@ -74,36 +74,27 @@ pub struct List {
 
 impl List {
     /// The list that a client asks for of `count` stars, or why there is none.
-    pub fn new(
-        token: Token,
-        (prefix, after): (CompactString, Option<CompactString>),
-        limit: u32,
-        stars: &[StarId],
-        count: u16,
-    ) -> Result<Self, ResponseBody> {
+    pub fn new(token: Token, request: ListRequest, count: u16) -> Result<Self, ResponseBody> {
+        let ListRequest { prefix, after, limit, stars, delimiter, mut within } = request;
         if limit == 0 {
             return Err(ResponseBody::error(ErrorCode::BadRequest, "`limit` must be at least 1"));
         }
-        let too_long = refuse_range("prefix", &prefix).or_else(|| refuse_range("after", after.as_deref()?));
-        too_long.map_or(Ok(()), Err)?;
-        let stars = stars_of_list(stars, count)?;
-        let limit = limit.min(LIST_KEYS_MAX);
-        let kind = ListKind::Keys;
-        Ok(Self { token, within: vec![prefix.clone()], prefix, after, limit, stars, kind, waits_for: BTreeSet::new() })
-    }
-
-    /// Lists only the keys under these longer prefixes, which must be in ascending order.
-    pub fn restrict_to(&mut self, within: Vec<CompactString>) -> Result<(), ResponseBody> {
-        let is_apart = within.is_sorted_by(|one, next| one < next && !next.starts_with(one.as_str()));
-        if within.len() > PREFIXES_MAX || !is_apart || !within.iter().all(|part| part.starts_with(self.prefix.as_str()))
-        {
-            return Err(ResponseBody::error(
-                ErrorCode::BadRequest,
-                "the parts of a list must be few, sorted, and under its prefix",
-            ));
+        refuse_range("prefix", &prefix)
+            .or_else(|| refuse_range("after", after.as_deref()?))
+            .or_else(|| refuse_range("delimiter", delimiter.as_deref()?))
+            .map_or(Ok(()), Err)?;
+        let stars = stars_of_list(&stars, count)?;
+        if within.is_empty() {
+            within.push(prefix.clone());
         }
-        self.within = within;
-        Ok(())
+        let is_apart = within.is_sorted_by(|one, next| one < next && !next.starts_with(one.as_str()));
+        if within.len() > PREFIXES_MAX || !is_apart || !within.iter().all(|part| part.starts_with(prefix.as_str())) {
+            let text = "the parts of a list must be few, sorted, and under its prefix";
+            return Err(ResponseBody::error(ErrorCode::BadRequest, text));
+        }
+        let limit = limit.min(LIST_KEYS_MAX);
+        let kind = delimiter.map_or(ListKind::Keys, |delimiter| ListKind::Entries { delimiter });
+        Ok(Self { token, prefix, after, limit, stars, kind, within, waits_for: BTreeSet::new() })
     }
 
     /// Returns the keys that [`Self::keys`] and [`Self::page`] visit.

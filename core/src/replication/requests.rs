@@ -170,12 +170,10 @@ pub trait Requests<M> {
                 let (operation, value) = (Operation::Delete, Bytes::new());
                 self.write(effects, asker, NewWrite { key, operation, condition, request_id, value, is_admitted });
             }
-            RequestBody::List { prefix, after, limit, stars } => {
-                match List::new(token, (prefix, after), limit, &stars, self.limits().stars) {
-                    Ok(list) => self.list(effects, list),
-                    Err(refusal) => effects.reply(token, &refusal, &[]),
-                }
-            }
+            RequestBody::List(list) => match List::new(token, *list, self.limits().stars) {
+                Ok(list) => self.list(effects, list),
+                Err(refusal) => effects.reply(token, &refusal, &[]),
+            },
             RequestBody::GetMany { keys } => self.get_many(effects, token, &keys),
             RequestBody::SetMany { entries, request_id } => {
                 self.set_many(effects, token, entries, &request_id, &value);

@@ -9,7 +9,7 @@ use crate::{
     admission::refuse_request_id,
     hex::hex,
     ids::{RequestId, Version},
-    message::{Condition, Local, ObjectRequest, RequestBody},
+    message::{Condition, ListRequest, Local, ObjectRequest, RequestBody},
     object::{Attributes, Expiry, is_system},
     planted::is_planted,
 };
@@ -109,29 +109,12 @@ fn check_request(caller: &Caller<'_>, body: &mut RequestBody) -> Decision {
                 caller.check_change(key, Condition::Always, &mut RequestId::Unnamed)
             })
         }
-        RequestBody::List { prefix, after, limit, stars } => {
-            let Some(within) = caller.listable(prefix, &[Verb::List])? else { return Ok(()) };
-            let prefix = prefix.clone();
-            let after = after.take();
-            let limit = *limit;
-            let stars = std::mem::take(stars);
-            *body = RequestBody::Object(Box::new(ObjectRequest::ListWithin {
-                within,
-                prefix,
-                after,
-                delimiter: None,
-                limit,
-                stars,
-            }));
-            Ok(())
-        }
+        RequestBody::List(list) => caller.check_list(list),
         RequestBody::Object(request) => check_object_request(caller, request),
     }
 }
 
 fn check_object_request(caller: &Caller<'_>, request: &mut ObjectRequest) -> Decision {
-    /// A scan returns attributes.
-    const SCAN: [Verb; 2] = [Verb::List, Verb::Read];
     let rights = &caller.key.rights;
     if request.uses_reserve() && !rights.admin {
         *request = request.clone().using_reserve(false);
@@ -166,20 +149,6 @@ fn check_object_request(caller: &Caller<'_>, request: &mut ObjectRequest) -> Dec
         ObjectRequest::CheckSpace { key, .. } => caller.check_read_or_add(key.as_str()),
         ObjectRequest::Read { key, .. } | ObjectRequest::ReadChunk { key, .. } => {
             caller.check(Verb::Read, key.as_str())
-        }
-        ObjectRequest::Scan { prefix, after, delimiter, limit, stars } => {
-            let Some(within) = caller.listable(prefix, &SCAN)? else { return Ok(()) };
-            let prefix = prefix.clone();
-            let delimiter = Some(delimiter.clone());
-            let after = after.take();
-            let limit = *limit;
-            let stars = std::mem::take(stars);
-            *request = ObjectRequest::ListWithin { within, prefix, after, delimiter, limit, stars };
-            Ok(())
-        }
-        ObjectRequest::ListWithin { prefix, .. } => {
-            ensure(rights.may_read(prefix), || Forbidden::Read(truncated(prefix)))?;
-            caller.check_rules_under(&SCAN, prefix)
         }
         ObjectRequest::DeletePrefix { prefix, .. } => {
             caller.check(Verb::Delete, prefix)?;
@@ -265,14 +234,16 @@ impl Caller<'_> {
         Ok(parts.into_iter().map(CompactString::from).collect())
     }
 
-    /// Returns the parts of `prefix` to which a listing must be narrowed; `None` if it may show all of it.
-    fn listable(&self, prefix: &str, verbs: &[Verb]) -> Result<Option<Vec<CompactString>>, Forbidden> {
-        if self.key.rights.may_read(prefix) {
-            return self.check_rules_under(verbs, prefix).map(|()| None);
+    /// Checks a listing, and narrows it to the parts of its prefix that the key may read.
+    fn check_list(&self, list: &mut ListRequest) -> Decision {
+        // Descriptions include attributes.
+        let verbs: &[Verb] = if list.delimiter.is_some() { &[Verb::List, Verb::Read] } else { &[Verb::List] };
+        if self.key.rights.may_read(&list.prefix) {
+            return self.check_rules_under(verbs, &list.prefix);
         }
-        let parts = self.readable(prefix)?;
-        parts.iter().try_for_each(|part| self.check_rules_under(verbs, part))?;
-        Ok(Some(parts))
+        ensure(list.within.is_empty(), || Forbidden::Read(truncated(&list.prefix)))?;
+        list.within = self.readable(&list.prefix)?;
+        list.within.iter().try_for_each(|part| self.check_rules_under(verbs, part))
     }
 
     /// Makes a text id specific to the key. Writes with equal ids count as one, so another client's would otherwise suppress this one.

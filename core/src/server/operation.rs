@@ -33,7 +33,7 @@ impl Operation {
             RequestBody::Get { .. } => Self::Get,
             RequestBody::Set { .. } => Self::Set,
             RequestBody::Delete { .. } => Self::Delete,
-            RequestBody::List { .. } => Self::List,
+            RequestBody::List(_) => Self::List,
             RequestBody::GetMany { .. } => Self::GetMany,
             RequestBody::SetMany { .. } => Self::SetMany,
             RequestBody::Status => Self::Status,
@@ -46,7 +46,6 @@ impl Operation {
                 ObjectRequest::Time | ObjectRequest::TestWrite { .. } | ObjectRequest::Scrub { .. } => Self::Status,
                 ObjectRequest::Read { .. } => Self::Get,
                 ObjectRequest::ReadChunk { .. } => Self::GetChunk,
-                ObjectRequest::Scan { .. } | ObjectRequest::ListWithin { .. } => Self::List,
                 ObjectRequest::DeletePrefix { .. } | ObjectRequest::DeleteByRules { .. } => Self::Delete,
             },
         }

@@ -2,13 +2,21 @@
 
 use std::collections::BTreeSet;
 
-use star_core::{protocol::Effects, replication::lists::List, store::Objects};
+use star_core::{
+    admission::only_plain_objects,
+    protocol::Effects,
+    replication::lists::{List, ListKind},
+    store::Objects,
+};
 
 use super::{message::Message, node::CraqNode, read::Waiter};
 
 impl<S: Objects> CraqNode<S> {
     /// Answers a list once the tails have said what is committed, where they must be asked.
     pub(crate) fn begin_list<E: Effects<Message>>(&mut self, effects: &mut E, list: List) {
+        if !matches!(list.kind, ListKind::Keys) {
+            return effects.reply(list.token, &only_plain_objects(), &[]);
+        }
         let number = self.shared.lists.next_number();
         let mut waits_for = BTreeSet::new();
         for star in &list.stars {

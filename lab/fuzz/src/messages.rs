@@ -55,11 +55,7 @@ pub(crate) fn requests() -> Vec<Request> {
     let compact = [
         (format!(r#"{{"Set":{{"key":"k","encoding":"Raw","condition":"Always",{id}}}}}"#), "value"),
         (format!(r#"{{"Object":{{"Hold":{{"key":"k","hold":8,"runs":[9],"uses_reserve":true,{id}}}}}}}"#), ""),
-        (
-            r#"{"Object":{"ListWithin":{"within":["a/","k"],"prefix":"","delimiter":"/","limit":5,"stars":[]}}}"#
-                .to_owned(),
-            "",
-        ),
+        (r#"{"List":{"within":["a/","k"],"prefix":"","delimiter":"/","limit":5,"stars":[]}}"#.to_owned(), ""),
         (r#"{"Object":{"PutChunk":{"key":"k","run":9,"index":0,"request_id":"Unnamed"}}}"#.to_owned(), "value"),
         (
             format!(

@@ -130,7 +130,8 @@ impl Pace {
             0 => PATIENCE_AT_FIRST,
             _ => Duration::from_nanos(usual + 4 * spread).clamp(PATIENCE_MIN, PATIENCE_MAX),
         };
-        if is_read(body) || matches!(body, RequestBody::List { .. }) { of_reads } else { of_reads.max(PATIENCE_WRITE) }
+        let lists_keys = matches!(body, RequestBody::List(list) if list.delimiter.is_none());
+        if is_read(body) || lists_keys { of_reads } else { of_reads.max(PATIENCE_WRITE) }
     }
 }
 

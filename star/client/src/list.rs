@@ -5,7 +5,7 @@ use std::{pin::pin, sync::Arc, time::Duration};
 use compact_str::CompactString;
 use star_core::{
     Clock, StarId, Time,
-    message::{ObjectRequest, ObjectResponse, Request, RequestBody, Response, ResponseBody},
+    message::{ListRequest, ObjectResponse, Request, Response, ResponseBody},
     network::NetworkError,
     object::ListEntry,
 };
@@ -56,11 +56,7 @@ impl StarClient {
     /// # Ok(()) }
     /// ```
     pub async fn list(&self, prefix: &str, after: Option<&str>, limit: u32) -> Result<Page, ClientError> {
-        let ask = |stars: &[StarId]| {
-            let (prefix, after, stars) = (prefix.into(), after.map(CompactString::from), stars.to_vec());
-            Request::from(RequestBody::List { prefix, after, limit, stars })
-        };
-        let Listing { entries, more } = self.list_all_stars(ask, limit).await?;
+        let Listing { entries, more } = self.list_all_stars(prefix, None, after, limit).await?;
         Ok(Page { keys: entries.into_iter().map(|entry| entry.key).collect(), more })
     }
 
@@ -75,19 +71,23 @@ impl StarClient {
         after: Option<&str>,
         limit: u32,
     ) -> Result<Listing, ClientError> {
-        let ask = |stars: &[StarId]| {
-            let (prefix, delimiter, after) = (prefix.into(), delimiter.into(), after.map(CompactString::from));
-            Request::from(ObjectRequest::Scan { prefix, after, delimiter, limit, stars: stars.to_vec() })
-        };
-        self.list_all_stars(ask, limit).await
+        self.list_all_stars(prefix, Some(delimiter), after, limit).await
     }
 
-    /// Sends the request that `ask` makes to servers that serve all stars between them.
+    /// Sends a [`ListRequest`] to servers that serve all shards between them.
     async fn list_all_stars(
         &self,
-        ask: impl Fn(&[StarId]) -> Request + Copy,
+        prefix: &str,
+        delimiter: Option<&str>,
+        after: Option<&str>,
         limit: u32,
     ) -> Result<Listing, ClientError> {
+        let ask = |stars: &[StarId]| {
+            let after = after.map(CompactString::from);
+            let delimiter = delimiter.map(CompactString::from);
+            let stars = stars.to_vec();
+            Request::from(ListRequest { prefix: prefix.into(), after, limit, stars, delimiter, within: Vec::new() })
+        };
         let deadline = Clock.now() + self.inner.options.give_up_after;
         let directory = self.inner.servers.directory();
         let mut open: Vec<StarId> = directory.stars().collect();

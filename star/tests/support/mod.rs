@@ -8,7 +8,7 @@ use star_control::{ClusterState, ServerRecord, View};
 use star_core::{
     ids::{Epoch, Incarnation, RequestId, ServerId, StarId},
     key::Key,
-    message::{Condition, Request, RequestBody, ResponseBody},
+    message::{Condition, ListRequest, Request, RequestBody, ResponseBody},
     protocol::{Effect, Input, Protocol, TICK_MS, Token},
     store::{Encoding, MemoryStore},
     time::Time,
@@ -183,8 +183,7 @@ impl Net {
     }
 
     pub(crate) fn list(&mut self, id: u16, request: u64, prefix: &str) {
-        let (prefix, after, limit, stars) = (prefix.into(), None, 100, Vec::new());
-        self.ask(id, request, RequestBody::List { prefix, after, limit, stars }.into());
+        self.ask(id, request, ListRequest { prefix: prefix.into(), limit: 100, ..ListRequest::default() }.into());
     }
 
     fn ask(&mut self, id: u16, request: u64, body: Request) {

@@ -24,7 +24,7 @@ use crate::{
     error::{ErrorCode, Failure},
     ids::{RequestId, StarId, Version},
     key::Key,
-    message::{Asked, Condition, Fault, Local, Request, RequestBody, SetEntry},
+    message::{Asked, Condition, Fault, ListRequest, Local, Request, RequestBody, SetEntry},
     store::Encoding,
 };
 
@@ -150,7 +150,8 @@ fn request(kind: &str, fields: &Fields<'_>) -> Result<Request, Failure> {
             condition => fields.set(condition),
         },
         "DELETE" => fields.delete(),
-        "LIST" => fields.list(),
+        "LIST" => fields.list(None),
+        "SCAN" => fields.list(Some(optional_text("delimiter", fields.get("delimiter"))?.unwrap_or_default())),
         "STATUS" => Ok(RequestBody::Status.into()),
         other => Err(unknown_type(other)),
     }
@@ -220,10 +221,11 @@ impl<'a> Fields<'a> {
         Ok(RequestBody::Delete { key, condition, request_id: self.request_id()? }.into())
     }
 
-    fn list(&self) -> Result<Request, Failure> {
+    fn list(&self, delimiter: Option<CompactString>) -> Result<Request, Failure> {
         let prefix = optional_text("prefix", self.get("prefix"))?.unwrap_or_default();
         let after = optional_text("after", self.get("after"))?;
-        Ok(RequestBody::List { prefix, after, limit: self.limit()?, stars: self.stars()? }.into())
+        let limit = self.limit()?;
+        Ok(ListRequest { prefix, after, limit, stars: self.stars()?, delimiter, within: Vec::new() }.into())
     }
 
     fn stars(&self) -> Result<Vec<StarId>, Failure> {

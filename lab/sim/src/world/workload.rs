@@ -7,7 +7,7 @@ use compact_str::CompactString;
 use star_core::{
     ids::{RequestId, StarId, Version},
     key::Key,
-    message::{Condition, Request, RequestBody, ResponseBody, SetEntry},
+    message::{Condition, ListRequest, Request, RequestBody, ResponseBody, SetEntry},
     store::Encoding,
 };
 
@@ -201,8 +201,8 @@ impl Workload {
         let prefix = CompactString::from(*random.pick(&["", "k", "k0"]));
         let after = random.pick(&[None, None, self.keys.first()]).map(|key| CompactString::from(key.as_str()));
         let limit = *random.pick(&[3, 100]);
-        let body = RequestBody::List { prefix: prefix.clone(), after: after.clone(), limit, stars: Vec::new() };
-        (Asked::List { prefix, after, limit }, body.into())
+        let list = ListRequest { prefix: prefix.clone(), after: after.clone(), limit, ..ListRequest::default() };
+        (Asked::List { prefix, after, limit }, list.into())
     }
 
     fn some_keys(&self, client: &mut Client) -> Vec<u32> {

@@ -10,7 +10,10 @@ use star_core::{
     ErrorCode,
     ids::{Epoch, RequestId, Seq, ServerId, StarId, Version},
     key::Key,
-    message::{Condition, ManyEntry, Request, RequestBody, Response, ResponseBody, Wire, from_postcard, to_postcard},
+    message::{
+        Condition, ListRequest, ManyEntry, Request, RequestBody, Response, ResponseBody, Wire, from_postcard,
+        to_postcard,
+    },
     protocol::{Effects, Input, Protocol, Token},
     store::Encoding,
     time::Time,
@@ -162,7 +165,7 @@ impl Toy {
         answer: &Response,
         effects: &mut E,
     ) {
-        let reads = matches!(asked, RequestBody::Get { .. } | RequestBody::GetMany { .. } | RequestBody::List { .. });
+        let reads = matches!(asked, RequestBody::Get { .. } | RequestBody::GetMany { .. } | RequestBody::List(_));
         if reads && now >= self.lease_until {
             return effects.reply(token, &ResponseBody::error(ErrorCode::NoLease, "no lease here"), &[]);
         }
@@ -189,7 +192,8 @@ impl Toy {
                 }
                 many(&answers)
             }
-            RequestBody::List { prefix, after, limit, .. } => {
+            RequestBody::List(list) => {
+                let ListRequest { prefix, after, limit, .. } = &**list;
                 let fits = |key: &&Key| {
                     key.as_str().starts_with(prefix.as_str())
                         && after.as_ref().is_none_or(|after| key.as_str() > after.as_str())

@@ -4,7 +4,7 @@ use futures_util::future::{join_all, try_join_all};
 use star_client::{ClientError, ListEntry, StarClient};
 use star_core::{
     Key, StarId,
-    message::{ObjectRequest, ObjectResponse, ResponseBody},
+    message::{ListRequest, ObjectResponse, ResponseBody},
 };
 use tokio::task::JoinHandle;
 
@@ -102,7 +102,8 @@ async fn scan_star(
     limit: u32,
 ) -> Result<Page, ClientError> {
     let after = after.map(Into::into);
-    let scan = ObjectRequest::Scan { prefix: prefix.into(), after, delimiter: "".into(), limit, stars: vec![star] };
+    let delimiter = Some("".into());
+    let scan = ListRequest { prefix: prefix.into(), after, limit, stars: vec![star], delimiter, within: Vec::new() };
     if let ResponseBody::Object(response) = client.call(scan.into()).await?.body
         && let ObjectResponse::Entries { entries, more } = *response
     {

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use star::{BlockingClient, ClientError, Condition, Encoding, ErrorCode, Options, Transport, Version, WriteOptions};
 use star_core::{
     Key, RequestId,
-    message::{ChunkId, Local, ObjectRequest, Request, RequestBody, frame::FrameKind},
+    message::{ChunkId, ListRequest, Local, ObjectRequest, Request, RequestBody, frame::FrameKind},
     security::{KeyFile, Refusal},
 };
 use star_test_support::wait_until;
@@ -142,7 +142,7 @@ fn refuse_compact_only_requests(server: &Server, writer: &KeyFile) {
     let mut connection = server.log_in(&port.addr, writer);
     let run = 1.into();
     let within = vec!["other/".into()];
-    let list = |prefix: &str| ObjectRequest::ListWithin {
+    let list = |prefix: &str| ListRequest {
         within: Vec::clone(&within),
         prefix: prefix.into(),
         after: None,
@@ -152,8 +152,8 @@ fn refuse_compact_only_requests(server: &Server, writer: &KeyFile) {
     };
     let read_chunk = ObjectRequest::ReadChunk { key: Key::new(&port.other), run, index: 0, range: (..).into() };
     let delete_all = ObjectRequest::DeletePrefix { prefix: "".into(), limit: 10, stars: Vec::new() };
-    for request in [read_chunk, delete_all, list(""), list("other/")] {
-        assert_forbidden(server, &mut connection, &compact(FrameKind::Request, 1, &Request::from(request)));
+    for request in [Request::from(read_chunk), delete_all.into(), list("").into(), list("other/").into()] {
+        assert_forbidden(server, &mut connection, &compact(FrameKind::Request, 1, &request));
     }
     // The prefix is readable, but the parts are not under it.
     let response = connection.exchange(&compact(FrameKind::Request, 1, &Request::from(list("doc/"))));

@@ -5,11 +5,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use compact_str::CompactString;
 use star_core::{
-    admission::{refuse_condition, refuse_key, refuse_range, refuse_request_id, refuse_value},
+    admission::{refuse_condition, refuse_key, refuse_request_id, refuse_value},
     error::ErrorCode,
     ids::{RequestId, StarId, Version},
     key::Key,
-    message::{Condition, ObjectRequest, ObjectResponse, ReadPart, ResponseBody, WriteOptions},
+    message::{Condition, ListRequest, ObjectRequest, ObjectResponse, ReadPart, ResponseBody, WriteOptions},
     object::{Attributes, CHUNKS_MAX, Expiry, Guard, INTERNAL_PREFIX, NewTrailer, ObjectInfo, Run, RunId, salted},
     protocol::{Effects, Token},
     replication::{
@@ -174,21 +174,9 @@ impl<S: Store> StarNode<S> {
                 let kind = ReadKind::Object { part: ReadPart::Bytes(range), if_version: None };
                 Step::Read(run.chunk_key(index, star, stars), kind)
             }
-            ObjectRequest::Scan { prefix, after, delimiter, limit, stars: listed } => {
-                check(refuse_range("delimiter", &delimiter))?;
-                let mut list = List::new(token, (prefix, after), limit, &listed, stars)?;
-                list.kind = ListKind::Entries { delimiter };
-                Step::List(list)
-            }
-            ObjectRequest::ListWithin { within, prefix, after, delimiter, limit, stars: listed } => {
-                check(delimiter.as_ref().and_then(|delimiter| refuse_range("delimiter", delimiter)))?;
-                let mut list = List::new(token, (prefix, after), limit, &listed, stars)?;
-                list.restrict_to(within)?;
-                list.kind = delimiter.map_or(ListKind::Keys, |delimiter| ListKind::Entries { delimiter });
-                Step::List(list)
-            }
             ObjectRequest::DeletePrefix { prefix, limit, stars: listed } => {
-                let mut list = List::new(token, (prefix, None), limit, &listed, stars)?;
+                let keys = ListRequest { prefix, limit, stars: listed, ..ListRequest::default() };
+                let mut list = List::new(token, keys, stars)?;
                 list.kind = ListKind::Delete;
                 Step::List(list)
             }

@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// The types of these requests.
-pub(super) const TYPES: [&str; 7] = ["PUT", "STAT", "READ", "SCAN", "DELETE_PREFIX", "HOLD", "PUT_CHUNK"];
+pub(super) const TYPES: [&str; 6] = ["PUT", "STAT", "READ", "DELETE_PREFIX", "HOLD", "PUT_CHUNK"];
 
 pub(super) fn request(kind: &str, fields: &Fields<'_>) -> Result<Request, Failure> {
     let key = || key_field("key", fields.get("key"));
@@ -43,13 +43,6 @@ pub(super) fn request(kind: &str, fields: &Fields<'_>) -> Result<Request, Failur
             let if_version = optional_number("if_version", fields.get("if_version"))?.map(Version);
             ObjectRequest::Read { key: key()?, part, if_version }
         }
-        "SCAN" => ObjectRequest::Scan {
-            prefix: optional_text("prefix", fields.get("prefix"))?.unwrap_or_default(),
-            after: optional_text("after", fields.get("after"))?,
-            delimiter: optional_text("delimiter", fields.get("delimiter"))?.unwrap_or_default(),
-            limit: fields.limit()?,
-            stars: fields.stars()?,
-        },
         _ => ObjectRequest::DeletePrefix {
             prefix: text_field("prefix", fields.get("prefix"))?.into(),
             limit: fields.limit()?,

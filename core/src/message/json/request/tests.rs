@@ -23,6 +23,8 @@ fn every_form_of_a_request_is_understood() {
     let fallback = RequestId::Unnamed;
     let set =
         |condition, request_id| RequestBody::Set { key: "k".into(), encoding: Encoding::Raw, condition, request_id };
+    let all = || ListRequest { limit: LIST_LIMIT_DEFAULT, ..ListRequest::default() };
+    let list = |list| RequestBody::List(Box::new(list));
     for (text, body, value) in [
         (r#"{"type":"SET","key":"k","value":"v","request_id":"r"}"#, set(Condition::Always, text_id("r")), &b"v"[..]),
         (r#"{"type":"SET","key":"k","value":"v"}"#, set(Condition::Always, fallback.clone()), b"v"),
@@ -49,24 +51,13 @@ fn every_form_of_a_request_is_understood() {
         ),
         (
             r#"{"type":"LIST","prefix":"a/","after":"a/b","limit":9999999999}"#,
-            RequestBody::List { prefix: "a/".into(), after: Some("a/b".into()), limit: u32::MAX, stars: vec![] },
+            list(ListRequest { prefix: "a/".into(), after: Some("a/b".into()), limit: u32::MAX, ..all() }),
             b"",
         ),
-        (
-            r#"{"type":"LIST","stars":[3,0]}"#,
-            RequestBody::List {
-                prefix: "".into(),
-                after: None,
-                limit: LIST_LIMIT_DEFAULT,
-                stars: vec![StarId(3), StarId(0)],
-            },
-            b"",
-        ),
-        (
-            r#"{"type":"LIST","prefix":null}"#,
-            RequestBody::List { prefix: "".into(), after: None, limit: LIST_LIMIT_DEFAULT, stars: vec![] },
-            b"",
-        ),
+        (r#"{"type":"LIST","stars":[3,0]}"#, list(ListRequest { stars: vec![StarId(3), StarId(0)], ..all() }), b""),
+        (r#"{"type":"LIST","prefix":null}"#, list(all()), b""),
+        (r#"{"type":"SCAN"}"#, list(ListRequest { delimiter: Some("".into()), ..all() }), b""),
+        (r#"{"type":"SCAN","delimiter":"/"}"#, list(ListRequest { delimiter: Some("/".into()), ..all() }), b""),
         (r#"{"type":"STATUS"}"#, RequestBody::Status, b""),
     ] {
         let request = parse(text).unwrap_or_else(|failure| panic!("{text}: {failure}"));

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use star_core::{
     ids::{RequestId, Version},
-    message::{Condition, ObjectRequest, ReadPart, Request, RequestBody, WriteOptions},
+    message::{Condition, ListRequest, ObjectRequest, ReadPart, Request, RequestBody, WriteOptions},
     object::{ByteRange, ChunkRange, Expiry, Run, RunId},
     store::Encoding,
 };
@@ -72,10 +72,6 @@ impl Step {
     pub(super) fn request(&self, ledger: &Ledger, request_id: RequestId) -> Request {
         let key_of = |write: &usize| ledger.keys[ledger.writes[*write].key].clone();
         let condition = |version: &Option<Version>| version.map_or(Condition::Always, Condition::IfVersion);
-        let prefix = "".into();
-        let after = None;
-        let limit = 100;
-        let stars = Vec::new();
         match self {
             Self::Stall(_) => unreachable!("a stall sends nothing"),
             Self::Hold { write, hold, .. } => {
@@ -119,8 +115,8 @@ impl Step {
                 let range = (part.range.start as u64..part.range.end as u64).into();
                 ObjectRequest::ReadChunk { key: key_of(write), run: part.run, index: part.index, range }.into()
             }
-            Self::Scan => ObjectRequest::Scan { prefix, after, delimiter: "".into(), limit, stars }.into(),
-            Self::List => RequestBody::List { prefix, after, limit, stars }.into(),
+            Self::Scan => ListRequest { limit: 100, delimiter: Some("".into()), ..ListRequest::default() }.into(),
+            Self::List => ListRequest { limit: 100, ..ListRequest::default() }.into(),
         }
     }
 }
