@@ -22,7 +22,6 @@
 //! `DESIGN/durable.md` describes the formats.
 
 mod archive;
-mod ballast;
 mod batch;
 mod checkpoint;
 mod contents;
@@ -53,7 +52,6 @@ mod shared;
 mod short_files;
 mod snapshot;
 mod snapshot_writer;
-mod space;
 mod start;
 #[cfg(test)]
 mod tests;

@@ -1,12 +1,17 @@
 //! The state that the threads of a running journal (write-ahead log) share: the write queue, counters and locks. Also their common
-//! operations: wait for a sync, retry on a full disk, stop after an I/O error, and delete or recycle obsolete log files.
+//! operations: wait for a sync, retry on a full disk, keep disk space in reserve, stop after an I/O error, and delete or recycle
+//! obsolete log files.
 
 use std::{
     collections::VecDeque,
     io,
+    path::{Path, PathBuf},
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicU64, Ordering},
+        atomic::{
+            AtomicBool, AtomicU64,
+            Ordering::{self, Relaxed},
+        },
     },
     time::Duration,
 };
@@ -17,10 +22,9 @@ use tracing::{info, warn};
 
 use crate::{
     Event, JournalOptions,
-    ballast::Ballast,
     directory::{Directory, Name},
     disk_health::DiskHealth,
-    fs::{File, if_found, is_full, is_out_of_descriptors},
+    fs::{File, FileSystem, Mode, Volume, if_found, is_full, is_out_of_descriptors},
     key_index::Registry,
     retention::Retention,
     scrub_position::ScrubPosition,
@@ -36,6 +40,42 @@ pub(crate) const WAITING_BYTES_MAX: u64 = 8 << 20;
 
 /// The most turn buffers that are kept for reuse.
 const REUSED_MAX: usize = 4;
+
+/// The disk space that is kept free for deletes and compaction.
+const KEPT_FREE_BYTES: u64 = 64 << 20;
+
+/// The free inodes, for each journal, below which the disk is nearly full, and from which it is usable again.
+const KEPT_FREE_INODES: u64 = 3;
+const RECOVERED_INODES: u64 = 4;
+
+/// The file that holds the ballast's bytes. The others are empty.
+const BALLAST_FILE: Name = Name::Ballast(0);
+
+/// The ballast grows and shrinks in steps of this fraction of a log file.
+const STEP_DIVISOR: u64 = 32;
+
+/// In steps: what is taken back on a full disk, the ballast for log records, and the most for snapshots. Each start on a full disk
+/// costs a step, and the log must still take a chunk afterwards.
+const STEPS_MIN: u64 = 4;
+const STEPS_FOR_LOG: u64 = 8;
+const STEPS_MAX: u64 = 64;
+
+/// The inodes for a log file, a value file and snapshots that replace others. A star's first snapshot needs one more.
+const INODES_MIN: u64 = 4;
+const INODES_MAX: u64 = 20;
+
+/// The ballast leaves this many inodes free for each journal.
+const FREE_INODES_MIN: u64 = 6;
+
+/// The space that a start frees for its own files and those of the control plane, unless the disk has it.
+const START_BYTES: u64 = 1 << 20;
+
+/// A step of an index compaction leaves this much of the disk and the ballast to the write-ahead log.
+const LEFT_FOR_LOG_BYTES: u64 = 2 << 20;
+
+/// Tables are written with this much free space ahead of them, and with inodes for a manifest.
+const AHEAD_BYTES: u64 = 1 << 20;
+const AHEAD_INODES: u64 = 3;
 
 /// The work that waits for the log's thread.
 #[derive(Debug, Default)]
@@ -126,6 +166,39 @@ pub(crate) struct Gauges {
     pub(crate) scrubbed_at: AtomicU64,
 }
 
+/// What the ballast holds now.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Ballast {
+    pub(crate) bytes: u64,
+    /// The number of empty files.
+    pub(crate) inodes: u64,
+}
+
+impl Ballast {
+    /// Removes the temporary and spare files of an earlier run, and returns what is kept of its ballast.
+    ///
+    /// The inodes are all freed, and taken again later. Most bytes stay, because the other program may still be writing.
+    pub(crate) fn adopt(directory: &Directory, leftovers: &[PathBuf]) -> io::Result<Self> {
+        let path = directory.path_of(BALLAST_FILE);
+        leftovers.iter().filter(|leftover| **leftover != path).try_for_each(|leftover| directory.remove(leftover))?;
+        if !leftovers.contains(&path) {
+            return Ok(Self::default());
+        }
+        let shrink = || {
+            let missing_bytes = START_BYTES.saturating_sub(directory.fs.volume(&directory.path)?.free_bytes);
+            let file = directory.fs.open(&path, Mode::Write)?;
+            let bytes = file.stat()?.bytes.saturating_sub(missing_bytes);
+            file.set_len(bytes)?;
+            // A copy of the journal may have holes.
+            file.allocate(0, bytes).map(|()| bytes)
+        };
+        match shrink() {
+            Ok(bytes) if bytes > 0 => Ok(Self { bytes, inodes: 0 }),
+            _ => directory.remove(&path).map(|()| Self::default()),
+        }
+    }
+}
+
 /// Locks are taken in this order: `reclaiming`, `log`, then `retention`, `waiting` or `ballast`.
 pub(crate) struct Shared {
     pub(crate) options: JournalOptions,
@@ -155,12 +228,12 @@ impl Shared {
         let mut retention = self.retention.lock();
         let gauges = &self.gauges;
         let result = change(&mut retention);
-        gauges.sealed_bytes.store(retention.sealed_bytes(), Ordering::Relaxed);
-        gauges.held_bytes.store(retention.held_bytes(), Ordering::Relaxed);
-        gauges.largest_snapshot.store(retention.snapshot_bytes().max().unwrap_or_default(), Ordering::Relaxed);
+        gauges.sealed_bytes.store(retention.sealed_bytes(), Relaxed);
+        gauges.held_bytes.store(retention.held_bytes(), Relaxed);
+        gauges.largest_snapshot.store(retention.snapshot_bytes().max().unwrap_or_default(), Relaxed);
         gauges.needs_new_file.store(retention.needs_new_file(), Ordering::Release);
-        gauges.has_urgent.store(retention.urgent().is_some(), Ordering::Relaxed);
-        gauges.has_many_values.store(retention.with_many_values().is_some(), Ordering::Relaxed);
+        gauges.has_urgent.store(retention.urgent().is_some(), Relaxed);
+        gauges.has_many_values.store(retention.with_many_values().is_some(), Relaxed);
         result
     }
 
@@ -196,7 +269,7 @@ impl Shared {
     }
 
     /// Removes the spare log files. Returns false if there are none.
-    pub(crate) fn remove_spare(&self) -> io::Result<bool> {
+    fn remove_spare(&self) -> io::Result<bool> {
         let spare = std::mem::take(&mut self.retention.lock().spare);
         spare.iter().try_for_each(|number| self.directory.remove(&self.directory.path_of(Name::Spare(*number))))?;
         Ok(self.values.remove_spares()? || !spare.is_empty())
@@ -216,7 +289,7 @@ impl Shared {
                 Err(error) if is_full(&error) && self.release_some_ballast() => {}
                 Err(error) if (is_full(&error) || is_out_of_descriptors(&error)) && !is_over() => {
                     if !std::mem::replace(&mut has_waited, true) {
-                        self.gauges.blocked_threads.fetch_add(1, Ordering::Relaxed);
+                        self.gauges.blocked_threads.fetch_add(1, Relaxed);
                         // The next written batch measures the free space, and ends this state.
                         if !self.health.is_nearly_full() {
                             self.health.set_nearly_full(Some(Clock.now()));
@@ -230,7 +303,7 @@ impl Shared {
                     std::thread::park_timeout(RETRY_PAUSE);
                 }
                 done => {
-                    self.gauges.blocked_threads.fetch_sub(has_waited.into(), Ordering::Relaxed);
+                    self.gauges.blocked_threads.fetch_sub(has_waited.into(), Relaxed);
                     if has_waited && done.is_ok() {
                         info!(%directory, "journal writes have resumed");
                     }
@@ -242,17 +315,17 @@ impl Shared {
 
     /// Returns the bytes of the sealed log files that snapshots could free.
     pub(crate) fn sealed_backlog(&self) -> u64 {
-        self.gauges.sealed_bytes.load(Ordering::Relaxed).saturating_sub(self.gauges.held_bytes.load(Ordering::Relaxed))
+        self.gauges.sealed_bytes.load(Relaxed).saturating_sub(self.gauges.held_bytes.load(Relaxed))
     }
 
     /// Returns [`Shared::sealed_backlog`] together with the current file.
     pub(crate) fn backlog(&self) -> u64 {
-        self.sealed_backlog() + self.gauges.current_bytes.load(Ordering::Relaxed)
+        self.sealed_backlog() + self.gauges.current_bytes.load(Relaxed)
     }
 
     /// Returns the backlog above which writes wait for snapshots.
     pub(crate) fn backlog_max(&self) -> u64 {
-        self.gauges.log_bytes_max.load(Ordering::Relaxed).saturating_mul(3) / 2
+        self.gauges.log_bytes_max.load(Relaxed).saturating_mul(3) / 2
     }
 
     pub(crate) fn is_taking_snapshot(&self) -> bool {
@@ -325,5 +398,284 @@ impl Shared {
             info!(directory = %directory.path.display(), "the journal is complete: it now has a snapshot of every star");
         }
         Ok(())
+    }
+
+    // Disk space and inodes are reserved, so that deletes and snapshots still work on a nearly full disk.
+
+    /// Returns the free space below which the disk is nearly full.
+    pub(crate) fn reserved_bytes(&self) -> u64 {
+        let largest = self.gauges.largest_snapshot.load(Relaxed).max(self.gauges.compaction_bytes.load(Relaxed));
+        let for_snapshots = largest + self.gauges.unstored_bytes.load(Relaxed);
+        // Replicas on one disk get the same writes, so they all take snapshots and compact a value file at the same time.
+        let for_compaction = self.values.bytes().min(self.options.segment_bytes) * (self.journals_on_disk() - 1);
+        let segment_bytes = self.options.segment_bytes;
+        let for_long_files = self.values.file_bytes(segment_bytes).saturating_sub(segment_bytes);
+        KEPT_FREE_BYTES + (for_snapshots + for_long_files) * self.journals_on_disk() + for_compaction
+    }
+
+    /// Returns the free space from which a nearly full disk counts as usable again. The margin keeps the state from flapping.
+    pub(crate) fn recovered_bytes(&self) -> u64 {
+        self.reserved_bytes() * 5 / 4
+    }
+
+    /// Removes the spare log files if another journal may be waiting for their space.
+    pub(crate) fn release_spares_for_neighbours(&self) {
+        if self.journals_on_disk() > 1 && self.log_free_bytes() < self.recovered_bytes() {
+            // If this fails, they are removed at the next startup.
+            let _ = self.remove_spare();
+        }
+    }
+
+    /// Returns how many journals share the disk, including this one.
+    pub(crate) fn journals_on_disk(&self) -> u64 {
+        1 + self.gauges.neighbours.load(Relaxed)
+    }
+
+    /// Updates how many journals share the reserve.
+    pub(crate) fn count_neighbours(&self) {
+        if let Some(count) = neighbours(&*self.directory.fs, &self.directory.path) {
+            self.gauges.neighbours.store(count, Relaxed);
+        }
+    }
+
+    /// Measures the disk.
+    pub(crate) fn volume(&self) -> Option<Volume> {
+        self.directory.fs.volume(&self.directory.path).ok()
+    }
+
+    pub(crate) fn log_free_bytes(&self) -> u64 {
+        self.volume().map_or(u64::MAX, |volume| volume.free_bytes)
+    }
+
+    /// Measures the log's disk. The free bytes are those of the data disks if they have fewer.
+    fn scarcest_volume(&self) -> Option<Volume> {
+        let log = self.volume()?;
+        let for_values = if self.values.has_data_disks() { self.values.free_bytes() } else { u64::MAX };
+        Some(Volume { free_bytes: log.free_bytes.min(for_values), ..log })
+    }
+
+    /// Returns the free space for further objects. Data disks take the values, so the log's disk counts only once it is nearly full.
+    pub(crate) fn free_bytes_for_objects(&self) -> u64 {
+        let for_log = self.log_free_bytes();
+        if !self.values.has_data_disks() {
+            return for_log;
+        }
+        let for_values = self.values.free_bytes();
+        if for_log < self.recovered_bytes() { for_log.min(for_values) } else { for_values }
+    }
+
+    /// Returns this journal's share of the free space, with its ballast.
+    pub(crate) fn usable_bytes(&self) -> u64 {
+        let free_bytes = self.scarcest_volume().map_or(u64::MAX, |volume| volume.free_bytes);
+        (free_bytes / self.journals_on_disk()).saturating_add(self.ballast.lock().bytes)
+    }
+
+    /// Returns whether the disk has a free inode, or the ballast has one.
+    pub(crate) fn can_create_file(&self) -> bool {
+        self.ballast.lock().inodes > 0 || self.volume().is_none_or(|volume| volume.free_inodes > 0)
+    }
+
+    /// Returns whether a disk has less than the journal needs. A disk that is nearly full needs a margin to count as usable again.
+    fn is_short(&self, volume: Volume) -> bool {
+        let (bytes, inodes) = if self.health.is_nearly_full() {
+            (self.recovered_bytes(), RECOVERED_INODES)
+        } else {
+            (self.reserved_bytes(), KEPT_FREE_INODES)
+        };
+        volume.free_bytes < bytes || volume.free_inodes < inodes * self.journals_on_disk()
+    }
+
+    /// Updates whether the disk is nearly full. The remaining space is then reserved for deletes, and for snapshots, which shorten the log.
+    pub(crate) fn check_free_space(&self) {
+        let Some(mut volume) = self.scarcest_volume() else { return };
+        if self.is_short(volume) && self.remove_spare().is_ok_and(|removed| removed) {
+            volume = self.scarcest_volume().unwrap_or(volume);
+        }
+        if self.is_short(volume) {
+            self.record_nearly_full(volume);
+        } else if self.health.is_nearly_full() {
+            self.health.set_nearly_full(None);
+            info!(directory = %self.directory.path.display(), free = volume.free_bytes, "the journal's disk has enough free space again");
+        }
+    }
+
+    /// Marks the disk as nearly full if it is, without removing a file. Only [`Self::check_free_space`] ends that state.
+    pub(crate) fn notice_full_disk(&self) {
+        if self.health.is_nearly_full() {
+            return;
+        }
+        let Some(volume) = self.scarcest_volume().filter(|volume| self.is_short(*volume)) else { return };
+        // Removing spare files may be enough, unless the disk has lost much space at once.
+        if volume.free_bytes < KEPT_FREE_BYTES / 2 || volume.free_inodes < KEPT_FREE_INODES {
+            self.record_nearly_full(volume);
+            // The log's thread then measures the disk at intervals.
+            drop(self.waiting.lock());
+            self.has_work.notify_all();
+        }
+    }
+
+    fn record_nearly_full(&self, volume: Volume) {
+        if self.health.is_nearly_full() {
+            return;
+        }
+        self.health.set_nearly_full(Some(Clock.now()));
+        self.warn_of_archives();
+        let directory = self.directory.path.display();
+        let lacks = if volume.free_inodes < KEPT_FREE_INODES * self.journals_on_disk() {
+            "inodes"
+        } else if self.values.has_data_disks() && self.log_free_bytes() >= self.reserved_bytes() {
+            "bytes on its data disks"
+        } else {
+            "bytes"
+        };
+        warn!(%directory, lacks, free = volume.free_bytes, needed = self.reserved_bytes(), "the journal's disk is nearly full: free space on it. \
+               The other servers continue without this one where they can; otherwise writes that need space are refused, but deletes still work");
+    }
+
+    // The ballast: disk space and inodes that the journal holds in unused files, and gives back when other programs fill the disk.
+
+    fn ballast_step(&self) -> u64 {
+        (self.options.segment_bytes / STEP_DIVISOR).max(1)
+    }
+
+    fn inode_file(&self, number: u64) -> PathBuf {
+        self.directory.path_of(Name::Ballast(number))
+    }
+
+    /// Adapts the ballast to the journal's size. On a full disk, it only takes back what snapshots have freed.
+    pub(crate) fn keep_ballast(&self) {
+        let Some(volume) = self.volume().filter(|volume| volume.free_bytes < u64::MAX) else { return };
+        self.keep_bytes(volume);
+        self.keep_inodes(volume);
+    }
+
+    fn keep_bytes(&self, volume: Volume) {
+        let step = self.ballast_step();
+        let for_snapshots = (STEPS_MIN / 2 + self.gauges.expected_snapshot_bytes.load(Relaxed) / step).min(STEPS_MAX);
+        let for_indexes = self.gauges.merge_bytes.load(Relaxed) / step;
+        let wanted = (STEPS_FOR_LOG.max(for_snapshots) + for_indexes) * step;
+        let excess = self.ballast.lock().bytes.saturating_sub(wanted);
+        if excess > 0 {
+            self.shrink_ballast(excess);
+        }
+        let mut ballast = self.ballast.lock();
+        let leaving = |free_bytes: u64| (ballast.bytes + volume.free_bytes).saturating_sub(free_bytes) / step * step;
+        let least =
+            if self.is_taking_snapshot() { 0 } else { leaving(step * self.journals_on_disk()).min(STEPS_MIN * step) };
+        let wanted = wanted.min(leaving(KEPT_FREE_BYTES / 2)).max(least);
+        if wanted <= ballast.bytes {
+            return;
+        }
+        let Ok(file) = self.directory.fs.open(&self.directory.path_of(BALLAST_FILE), Mode::Write) else { return };
+        match file.allocate(ballast.bytes, wanted) {
+            Ok(()) => ballast.bytes = wanted,
+            Err(_) => drop(file.set_len(ballast.bytes)),
+        }
+    }
+
+    fn keep_inodes(&self, volume: Volume) {
+        if volume.free_inodes == u64::MAX {
+            return;
+        }
+        let wanted = (INODES_MIN + self.retention.lock().stars_without_snapshot()).min(INODES_MAX);
+        let mut ballast = self.ballast.lock();
+        let wanted =
+            wanted.min(ballast.inodes + volume.free_inodes.saturating_sub(FREE_INODES_MIN * self.journals_on_disk()));
+        while ballast.inodes < wanted
+            && self.directory.fs.open(&self.inode_file(ballast.inodes + 1), Mode::Write).is_ok()
+        {
+            ballast.inodes += 1;
+        }
+    }
+
+    /// Gives back what a write has lacked: an inode if none is free, and otherwise some bytes. Returns false if nothing is left.
+    ///
+    /// It gives back little at a time, because the other program may still be writing.
+    fn release_some_ballast(&self) -> bool {
+        let lacks_inodes = self.volume().is_some_and(|volume| volume.free_inodes == 0);
+        lacks_inodes && self.release_inode() || self.shrink_ballast(1)
+    }
+
+    fn release_inode(&self) -> bool {
+        let mut ballast = self.ballast.lock();
+        let is_released = ballast.inodes > 0 && self.directory.remove(&self.inode_file(ballast.inodes)).is_ok();
+        ballast.inodes -= u64::from(is_released);
+        is_released
+    }
+
+    /// Gives back at least `bytes`, or all that is left. Returns false if that is nothing.
+    pub(crate) fn shrink_ballast(&self, bytes: u64) -> bool {
+        let mut ballast = self.ballast.lock();
+        if ballast.bytes == 0 {
+            return false;
+        }
+        let step = self.ballast_step();
+        let left = ballast.bytes.saturating_sub(bytes) / step * step;
+        let path = self.directory.path_of(BALLAST_FILE);
+        let is_shrunk =
+            left > 0 && self.directory.fs.open(&path, Mode::Write).and_then(|file| file.set_len(left)).is_ok();
+        ballast.bytes = if is_shrunk { left } else { 0 };
+        is_shrunk || self.directory.remove(&path).is_ok()
+    }
+
+    /// Gives back as much of the ballast as the next part of a table needs. Fails if that would leave too little for the log.
+    pub(crate) fn claim_space_for_tables(&self) -> io::Result<()> {
+        while let Some(volume) = self.volume() {
+            if volume.free_bytes.saturating_add(self.ballast.lock().bytes) < LEFT_FOR_LOG_BYTES {
+                return Err(io::Error::other("the journal's disk is too full for a step. Free some space on it"));
+            }
+            let has_released = volume.free_bytes < AHEAD_BYTES && self.shrink_ballast(AHEAD_BYTES - volume.free_bytes)
+                || volume.free_inodes < AHEAD_INODES && self.release_inode();
+            if !has_released {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    // What the advice after damage needs to know.
+
+    /// Returns the findings of the start, and those since. This makes a system call for each table of a damaged index.
+    pub(crate) fn current_findings(&self) -> JournalFindings {
+        let mut findings = self.findings.clone();
+        findings.has_removed_table =
+            self.indexes.trees().iter().any(|index| index.damaged_since().is_some() && index.removed_table().is_some());
+        findings.has_io_error =
+            self.values.has_io_error() || self.indexes.trees().iter().any(|index| index.has_io_error());
+        findings.archives.retain(|path, _| self.health.is_nearly_full() && Path::new(path).exists());
+        findings
+    }
+
+    /// Names the archives that take space, for a disk that is nearly full.
+    fn warn_of_archives(&self) {
+        for (directory, bytes) in self.findings.archives.iter().filter(|(path, _)| Path::new(path).exists()) {
+            warn!(%directory, bytes, "this copy from before a repair holds space, also that of deleted objects. Move it to another disk first");
+        }
+    }
+}
+
+/// Counts the other journals in the parent directory of `own` that are on the same device.
+pub(crate) fn neighbours(fs: &dyn FileSystem, own: &Path) -> Option<u64> {
+    let device_of = |journal: &Path| fs.stat(&journal.join("lock")).ok().map(|lock| lock.device);
+    let device = device_of(own)?;
+    let all = fs.list(own.parent()?).ok()?;
+    let is_archive = |path: &Path| path.extension().is_some_and(|end| end.as_encoded_bytes().starts_with(b"damaged-"));
+    Some(all.iter().filter(|path| *path != own && !is_archive(path) && device_of(path) == Some(device)).count() as u64)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fs::Os;
+
+    #[test]
+    fn only_other_journals_count_as_neighbours() {
+        let root = tempfile::tempdir().unwrap();
+        for name in ["a", "a.1", "b", "b.damaged-1"] {
+            std::fs::create_dir(root.path().join(name)).unwrap();
+            std::fs::write(root.path().join(name).join("lock"), "").unwrap();
+        }
+        std::fs::create_dir(root.path().join("lost+found")).unwrap();
+        assert_eq!(neighbours(&Os, &root.path().join("a")), Some(2));
     }
 }

@@ -8,7 +8,6 @@ use star_core::{StarId, planted::is_planted};
 
 use crate::{
     Engine, Event, Journal, JournalError, JournalOptions,
-    ballast::Ballast,
     checkpoint::CheckpointFile,
     directory::{Directory, Name},
     disk_health::DiskHealth,
@@ -19,7 +18,7 @@ use crate::{
     migrate,
     retention::Retention,
     scrub_position::ScrubPosition,
-    shared::{Gauges, Shared},
+    shared::{Ballast, Gauges, Shared},
     wal::{Log, recovery::Recovered},
 };
 

@@ -37,13 +37,6 @@ const RETRY_PAUSE: Duration = Duration::from_secs(5);
 /// On a busy server, optional compactions pause this many times as long as they have worked.
 const PAUSE_FACTOR: u32 = 9;
 
-/// A step leaves this much of the disk and the ballast to the write-ahead log.
-const KEPT_FREE_BYTES: u64 = 2 << 20;
-
-/// Tables are written with this much free space ahead of them, and with inodes for a manifest.
-const AHEAD_BYTES: u64 = 1 << 20;
-const AHEAD_INODES: u64 = 3;
-
 /// A flush waits for compaction from this number of runs on.
 const DELAYED_FROM_RUNS: usize = 16;
 
@@ -141,23 +134,6 @@ impl Pace {
         } else {
             Effort::Necessary
         }
-    }
-}
-
-impl Shared {
-    /// Gives back as much of the ballast as the next part of a table needs. Fails if that would leave too little for the log.
-    pub(crate) fn claim_space_for_tables(&self) -> io::Result<()> {
-        while let Some(volume) = self.volume() {
-            if volume.free_bytes.saturating_add(self.ballast.lock().bytes) < KEPT_FREE_BYTES {
-                return Err(io::Error::other("the journal's disk is too full for a step. Free some space on it"));
-            }
-            let has_released = volume.free_bytes < AHEAD_BYTES && self.shrink_ballast(AHEAD_BYTES - volume.free_bytes)
-                || volume.free_inodes < AHEAD_INODES && self.release_inode();
-            if !has_released {
-                break;
-            }
-        }
-        Ok(())
     }
 }
 

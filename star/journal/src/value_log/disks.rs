@@ -21,7 +21,7 @@ use crate::{
     Damage, DamageKind, DiskEntry, DiskList, DiskRole, JournalError,
     directory::Name,
     fs::{Stat, Volume, is_shortage},
-    space::neighbours,
+    shared::neighbours,
 };
 
 /// While a disk is missing, new files get numbers this far above the known ones. The log may still reference later files on that disk.
