@@ -9,7 +9,7 @@ use std::{
 };
 
 use crate::{
-    DiskList, DiskRole, Journal,
+    DiskList, Journal,
     directory::{Directory, Listing, Name},
     fs::{Os, if_found},
 };
@@ -71,45 +71,17 @@ fn bytes_of(entry: &fs::DirEntry) -> u64 {
     entry.metadata().map_or(0, |found| if found.is_dir() { of_directory() } else { found.len() })
 }
 
-impl Journal {
-    /// Returns the archives in and beside the journal and beside its data directories, each with the bytes of its files.
-    pub(crate) fn archives(&self) -> BTreeMap<String, u64> {
-        let directories = self.values.directories();
-        let parents = directories.iter().filter_map(|directory| directory.parent());
-        let is_archive = |entry: &fs::DirEntry| {
-            entry.file_name().to_string_lossy().rsplit('.').next().is_some_and(|end| end.starts_with("damaged-"))
-        };
-        let archives = parents.chain([self.directory.path.as_path()]).flat_map(entries).filter(is_archive);
-        let describe = |entry: fs::DirEntry| {
-            let path = entry.path();
-            (std::path::absolute(&path).unwrap_or(path).display().to_string(), bytes_of(&entry))
-        };
-        archives.map(describe).collect()
-    }
-
-    /// Copies the journal's current files to `<directory>.damaged-N`, and returns that path. Later writes do not change them.
-    ///
-    /// A mount point gets a folder `damaged-N` inside. Snapshots and value files are hard links, and the log is copied. Each data
-    /// directory gets such a copy too.
-    pub fn preserve(&self) -> io::Result<PathBuf> {
-        let from = &self.directory;
-        let archive = match from.create_archive(from.is_pinned()?) {
-            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => from.create_archive(true),
-            archive => archive,
-        }?;
-        from.copy_to(&archive)?;
-        let mut disks = DiskList::load(from).map_err(io::Error::other)?;
-        let listed = disks.entries.iter_mut().filter(|entry| entry.role != DiskRole::Removed);
-        for path in listed.filter_map(|entry| entry.directory.as_mut()) {
-            // The copy shares a missing disk with the journal.
-            let Ok(disk) = Directory::open(Arc::clone(&from.fs), path) else { continue };
-            let links = disk.create_archive(false)?;
-            disk.copy_to(&links)?;
-            *path = links.path;
-        }
-        if !disks.entries.is_empty() {
-            disks.write_to(&archive)?;
-        }
-        Ok(archive.path)
-    }
+/// Returns the archives in and beside the journal and beside its data directories, each with the bytes of its files.
+pub(crate) fn archives(journal: &Journal) -> BTreeMap<String, u64> {
+    let directories = journal.values.directories();
+    let parents = directories.iter().filter_map(|directory| directory.parent());
+    let is_archive = |entry: &fs::DirEntry| {
+        entry.file_name().to_string_lossy().rsplit('.').next().is_some_and(|end| end.starts_with("damaged-"))
+    };
+    let archives = parents.chain([journal.directory.path.as_path()]).flat_map(entries).filter(is_archive);
+    let describe = |entry: fs::DirEntry| {
+        let path = entry.path();
+        (std::path::absolute(&path).unwrap_or(path).display().to_string(), bytes_of(&entry))
+    };
+    archives.map(describe).collect()
 }

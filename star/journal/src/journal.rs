@@ -3,22 +3,33 @@
 //!
 //! It also marks a journal as incomplete when the import of an existing store begins, and deletes what an unfinished import left.
 
-use std::{collections::BTreeMap, fs::TryLockError, path::PathBuf, sync::Arc};
+use std::{
+    borrow::Cow,
+    collections::{BTreeMap, BTreeSet},
+    fs::TryLockError,
+    io,
+    path::{Path, PathBuf},
+    sync::{Arc, atomic::Ordering::Relaxed},
+};
 
-use star_core::{StarId, object::Catalog};
+use star_core::{Key, StarId, object::Catalog, planted::is_planted, store::ValueFault};
 
 use crate::{
-    DiskList, JournalOptions,
+    Body, DiskList, DiskRole, Engine, Event, JournalOptions, Progress,
     checkpoint::{Checkpoint, Records},
     directory::{Directory, Listing, Name},
+    disk_monitor::DiskMonitor,
     error::{Damage, DamageKind, JournalError},
     format,
     fs::{File, FileSystem, Mode, Os},
-    key_index::{IndexTree, OpenIndex, attach_indexes, open_replaced_indexes},
+    key_index::{
+        IndexTree, OpenIndex, attach_indexes, open_replaced_indexes, replace_damaged_indexes, with_read_ahead,
+    },
     migrate,
-    short_files::short_files,
+    shared::Ballast,
     snapshot::{DamagedSnapshot, Entry, SnapshotFile},
-    value_log::{DIVERGED_JOURNAL, FileHold, OLDER_JOURNAL, Rollback, ValueLog},
+    start,
+    value_log::{DIVERGED_JOURNAL, FileHold, OLDER_JOURNAL, Rollback, ValueLog, check_unlisted_disks},
     wal::recovery::{Evidence, Recovered},
 };
 
@@ -31,10 +42,10 @@ pub struct Journal {
     pub(crate) listing: Listing,
     pub(crate) is_incomplete: bool,
     /// Files of an incomplete journal that were not read, and that are removed before anything is written.
-    pub(crate) obsolete: Vec<PathBuf>,
+    obsolete: Vec<PathBuf>,
     /// The numbers of such files on data disks.
     obsolete_values: Vec<u32>,
-    pub(crate) is_on_disk: bool,
+    is_on_disk: bool,
     pub(crate) lacks_end: bool,
     /// The snapshots, sorted by star, including those that parity cannot correct.
     pub(crate) snapshots: Vec<SnapshotFile>,
@@ -47,7 +58,7 @@ pub struct Journal {
     /// Set if the data disks show that this is an older copy. The log then has a gap where the newer one continued.
     pub(crate) rollback: Option<Rollback>,
     /// The generations of the data disks that are older copies.
-    pub(crate) older_disks: Vec<Name>,
+    older_disks: Vec<Name>,
     pub(crate) hold: FileHold,
 }
 
@@ -59,7 +70,7 @@ pub(crate) enum Access {
 }
 
 /// Locks an open lock file, or fails if another process holds the lock.
-pub(crate) fn lock(directory: &Directory, file: &dyn File, is_shared: bool) -> Result<(), JournalError> {
+fn lock(directory: &Directory, file: &dyn File, is_shared: bool) -> Result<(), JournalError> {
     file.try_lock(is_shared).map_err(|error| match error {
         TryLockError::WouldBlock => JournalError::InUse { path: directory.path.clone() },
         TryLockError::Error(source) => JournalError::io("lock", &directory.path_of(Name::Lock))(source),
@@ -103,7 +114,7 @@ impl Journal {
     }
 
     /// Reads the listed files, and lists those on the data disks.
-    pub(crate) fn load(
+    fn load(
         options: JournalOptions,
         directory: Directory,
         lock: Option<Arc<dyn File>>,
@@ -115,7 +126,7 @@ impl Journal {
         let mut value_files = Vec::new();
         let mut checkpoint = Checkpoint::default();
         let mut checkpoints = Vec::new();
-        let mut progress = crate::Progress::new("verifying the snapshots", listing.names.len() as u64, "files");
+        let mut progress = Progress::new("verifying the snapshots", listing.names.len() as u64, "files");
         for name in &listing.names {
             let path = directory.path_of(*name);
             let failed = JournalError::io("read", &path);
@@ -237,7 +248,7 @@ impl Journal {
         Ok(())
     }
 
-    pub(crate) fn remove_obsolete(&mut self) -> Result<(), JournalError> {
+    fn remove_obsolete(&mut self) -> Result<(), JournalError> {
         if !self.obsolete_values.is_empty() {
             let removed =
                 std::mem::take(&mut self.obsolete_values).into_iter().try_for_each(|file| self.values.remove(file));
@@ -279,7 +290,7 @@ impl Journal {
         &self.damage
     }
 
-    pub(crate) fn usable_snapshots(&self) -> impl Iterator<Item = &SnapshotFile> {
+    fn usable_snapshots(&self) -> impl Iterator<Item = &SnapshotFile> {
         self.snapshots.iter().filter(|snapshot| snapshot.needed_from.is_some())
     }
 
@@ -354,4 +365,275 @@ impl Journal {
     pub fn no_room(&self, capacity_bytes: u64) -> JournalError {
         JournalError::NoRoom { path: self.options.directory.clone(), capacity_bytes }
     }
+
+    /// Returns [`Journal::log`], and logs the progress as it is consumed.
+    pub fn log_with_progress(&self) -> impl Iterator<Item = Option<&[u8]>> {
+        let total = self.batches().map(|batch| batch.len() as u64).sum();
+        let mut progress = Progress::new("replaying the log", total, "bytes");
+        self.log().inspect(move |batch| progress.advance(batch.map_or(0, <[u8]>::len) as u64))
+    }
+
+    /// Begins the stage that loads [`Journal::objects_outside_indexes`].
+    pub fn snapshot_progress(&self) -> Progress {
+        let plain = self.usable_snapshots().filter(|snapshot| snapshot.index.is_none());
+        Progress::new("restoring the snapshots", plain.map(|snapshot| snapshot.count).sum(), "objects")
+    }
+
+    // For offline tools, which read the journal of a stopped server.
+
+    /// Opens a journal without changing it, even one that is incomplete or given up. No server can start with it meanwhile.
+    ///
+    /// `disks` has further paths at which to look for its data disks.
+    /// The returned errors list [`Journal::damage`], and the reason if the journal was [given up](crate::give_up).
+    pub fn open_to_read(path: &Path, disks: &[PathBuf]) -> Result<(Self, Vec<JournalError>), JournalError> {
+        let directory = Directory::open(Arc::new(Os), path).map_err(JournalError::io("open", path))?;
+        format::check(&directory)?;
+        let list = || directory.list().map_err(JournalError::io("read", path));
+        let lock_path = directory.path_of(Name::Lock);
+        let file = match directory.fs.open(&lock_path, Mode::Read) {
+            // A copy of a journal may have no lock file.
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound && !list()?.names.is_empty() => None,
+            file => Some(file.map_err(JournalError::io("open", &lock_path))?),
+        };
+        file.iter().try_for_each(|file| lock(&directory, &**file, true))?;
+        let given_up = directory.read_text(Name::DamagedMarker).map_err(JournalError::io("read", path))?;
+        let listing = list()?;
+        let options = JournalOptions { data_directories: disks.to_vec(), ..JournalOptions::new(path.to_owned()) };
+        let journal = Self::load(options, directory, file, listing, Access::Read)?;
+        let damage = journal.damage.iter().map(|damage| JournalError::Damaged {
+            path: damage.path.clone(),
+            what: format!("at byte {}, {}", damage.offset, damage.what),
+        });
+        let errors = given_up
+            .map(|what| JournalError::Damaged { path: path.to_owned(), what })
+            .into_iter()
+            .chain(damage)
+            .collect();
+        Ok((journal, errors))
+    }
+
+    /// Returns whether recovery ignores this journal, because some objects are only in the memory-mapped store.
+    pub fn is_incomplete(&self) -> bool {
+        self.is_incomplete
+    }
+
+    /// Returns the bytes of the log.
+    pub fn log_bytes(&self) -> u64 {
+        self.log.segments.iter().map(|segment| segment.contents.stat.bytes).sum()
+    }
+
+    /// Returns the bytes of the value files.
+    pub fn value_bytes(&self) -> u64 {
+        self.values.bytes()
+    }
+
+    /// Returns the stars that have a usable snapshot, and its bytes.
+    pub fn snapshots(&self) -> impl Iterator<Item = (StarId, u64)> {
+        self.usable_snapshots().map(|snapshot| {
+            (snapshot.star, snapshot.stat().bytes + snapshot.index.as_ref().map_or(0, |index| index.tree.bytes()))
+        })
+    }
+
+    /// Returns what is readable of each snapshot that parity cannot correct: its star, its state, and some of its objects.
+    pub fn salvage(&self) -> impl Iterator<Item = (StarId, Option<&[u8]>, impl Iterator<Item = Entry<'_>>)> {
+        let unusable = self.snapshots.iter().filter(|snapshot| snapshot.needed_from.is_none());
+        unusable.map(|snapshot| (snapshot.star, snapshot.state(), snapshot.objects().flatten()))
+    }
+
+    /// Returns the value of an object in a snapshot, from a value file if necessary.
+    pub fn value_of<'j>(&self, entry: &Entry<'j>) -> Result<Cow<'j, [u8]>, ValueFault> {
+        match entry.body {
+            Body::Here(value) => Ok(Cow::Borrowed(value)),
+            Body::Stored(stored) => self.values.read(&entry.key, entry.version, entry.encoding, stored).map(Cow::Owned),
+        }
+    }
+
+    /// Fails if one of the first `stars` stars has no usable snapshot, although the log does not begin with its first batch.
+    pub fn check_snapshots(&self, stars: u16) -> Result<(), JournalError> {
+        let lacks = |star: &StarId| self.usable_snapshots().all(|snapshot| snapshot.star != *star);
+        match (0..stars).map(StarId).find(lacks) {
+            Some(star) if matches!(self.log().next(), Some(None)) => {
+                let what = format!("the snapshot of star {star} is missing");
+                Err(JournalError::Damaged { path: self.options.directory.clone(), what })
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Describes a failure to read `what` from this journal.
+    pub fn read_error(&self, fault: ValueFault, what: &str) -> JournalError {
+        let path = &self.options.directory;
+        match fault {
+            ValueFault::Inaccessible(why) => JournalError::io("read", path)(std::io::Error::other(why)),
+            ValueFault::Damaged => JournalError::Damaged { path: path.clone(), what: format!("{what} cannot be read") },
+        }
+    }
+
+    // For tests, which damage a value where it lies.
+
+    /// Returns the file and the offset of bytes that this journal has lent from its log or a snapshot file.
+    #[cfg(feature = "planted-bugs")]
+    pub fn locate_bytes(&self, bytes: &[u8]) -> Option<(PathBuf, u64)> {
+        let logs = self.log.segments.iter().map(|segment| (Name::Log(segment.number), &segment.contents));
+        let snapshots = self.snapshots.iter().map(|snapshot| (Name::Snapshot(snapshot.star), &snapshot.contents));
+        let (name, contents) = logs.chain(snapshots).find(|(_, file)| file.as_ptr_range().contains(&bytes.as_ptr()))?;
+        Some((self.directory.path_of(name), (bytes.as_ptr().addr() - contents.as_ptr().addr()) as u64))
+    }
+
+    /// Returns the file and the offset of a value in the value log, unless that file is gone.
+    #[cfg(feature = "planted-bugs")]
+    pub fn locate_stored(&self, key: &Key, stored: crate::Stored) -> Option<(PathBuf, u64)> {
+        let offset = u64::from(stored.spot.at) + key.len() as u64;
+        self.values.contains(stored, key.len()).then(|| (self.values.path_of(stored.spot.file), offset))
+    }
+
+    // Older copies of the journal and of its data disks.
+
+    /// Keeps all value files from being removed until the result is released. `None` if no data disk has any.
+    ///
+    /// Release it once the cluster has shown that no star needs a newer copy of this journal.
+    pub fn hold_value_files(&self) -> Option<FileHold> {
+        let is_needed = !self.values.files_on_data_disks().is_empty() && !is_planted("old-values-not-held");
+        self.hold.set(is_needed);
+        is_needed.then(|| self.hold.clone())
+    }
+
+    /// If the journal is an older copy, returns the last incarnation of its server whose writes it may lack.
+    ///
+    /// `latest` is the last one that the journal has. Later starts return the same, until the journal has taken its disks over.
+    pub fn void_incarnations(&mut self, latest: u64) -> Option<u64> {
+        let rollback = self.rollback.as_mut()?;
+        if rollback.incarnation == 0 {
+            rollback.incarnation = latest;
+        }
+        Some(rollback.incarnation)
+    }
+
+    /// Tells the journal the last incarnation that has used it, or 0. New data directories record it.
+    pub fn set_last_incarnation(&self, incarnation: u64) {
+        self.values.last_incarnation.store(incarnation, Relaxed);
+    }
+
+    /// Fails if a later start of the server has created a directory on a configured disk that this copy does not list.
+    ///
+    /// Call it after [`Journal::set_last_incarnation`], and before the start creates a directory of its own there.
+    pub fn check_unlisted_disks(&self) -> Result<(), JournalError> {
+        check_unlisted_disks(self)
+    }
+
+    /// Opens the journal again, with the data disks that are older copies. What they lack counts as damaged.
+    pub fn accept_older_disks(self) -> Result<Self, JournalError> {
+        if self.older_disks.is_empty() {
+            return Ok(self);
+        }
+        for path in self.older_disks.iter().map(|name| self.directory.path_of(*name)) {
+            self.directory.remove(&path).map_err(JournalError::io("remove", &path))?;
+        }
+        let (fs, options) = (Arc::clone(&self.directory.fs), self.options.clone());
+        drop(self);
+        Self::open_on(fs, options)
+    }
+
+    // Repairs and the start.
+
+    /// Copies the journal's current files to `<directory>.damaged-N`, and returns that path. Later writes do not change them.
+    ///
+    /// A mount point gets a folder `damaged-N` inside. Snapshots and value files are hard links, and the log is copied. Each data
+    /// directory gets such a copy too.
+    pub fn preserve(&self) -> io::Result<PathBuf> {
+        let from = &self.directory;
+        let archive = match from.create_archive(from.is_pinned()?) {
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => from.create_archive(true),
+            archive => archive,
+        }?;
+        from.copy_to(&archive)?;
+        let mut disks = DiskList::load(from).map_err(io::Error::other)?;
+        let listed = disks.entries.iter_mut().filter(|entry| entry.role != DiskRole::Removed);
+        for path in listed.filter_map(|entry| entry.directory.as_mut()) {
+            // The copy shares a missing disk with the journal.
+            let Ok(disk) = Directory::open(Arc::clone(&from.fs), path) else { continue };
+            let links = disk.create_archive(false)?;
+            disk.copy_to(&links)?;
+            *path = links.path;
+        }
+        if !disks.entries.is_empty() {
+            disks.write_to(&archive)?;
+        }
+        Ok(archive.path)
+    }
+
+    /// Verifies all key indexes, and replaces the damaged ones. The journal is [preserved](Self::preserve) before the first.
+    ///
+    /// `adapt` gets the state of a damaged index, and returns that of the new one. With `None`, the index stays as it is.
+    pub fn replace_damaged_indexes(
+        self,
+        stars: u16,
+        adapt: impl Fn(&Self, StarId, &[u8]) -> Option<Vec<u8>>,
+    ) -> Result<Self, JournalError> {
+        replace_damaged_indexes(self, stars, adapt)
+    }
+
+    /// Runs `replay`, while other threads load the index blocks of `keys` into the caches. They stop when `replay` ends.
+    ///
+    /// Without an index, `keys` is not used. Failed reads are ignored, because the replay repeats those that it needs.
+    pub fn with_read_ahead<T>(
+        &self,
+        keys: impl Iterator<Item = (StarId, Key)> + Send,
+        replay: impl FnOnce() -> T,
+    ) -> T {
+        with_read_ahead(self, keys, replay)
+    }
+
+    /// Starts to write the journal. `referenced` has the value files that each star's snapshot and later records reference.
+    /// The journal's threads call `notify`.
+    ///
+    /// After damage the log continues in a new file. Damaged files stay unchanged until snapshots make them unnecessary.
+    pub fn start(
+        mut self,
+        stars: u16,
+        referenced: Vec<BTreeSet<u32>>,
+        notify: impl Fn(Event) + Send + Sync + 'static,
+    ) -> Result<Engine, JournalError> {
+        self.remove_obsolete()?;
+        let path = self.directory.path.clone();
+        let failed = || JournalError::io("write to", &path);
+        // This comes first, because it frees space for the other steps on a full disk.
+        let ballast = Ballast::adopt(&self.directory, &self.listing.leftovers).map_err(failed())?;
+        if is_planted("old-files-removed-first") {
+            migrate::remove_old_files(&self.directory, &self.listing).map_err(failed())?;
+        }
+        let monitor = DiskMonitor::start(&self.options, &self.directory, &self.values)?;
+        let (shared, checkpoint) =
+            start::prepare(self, stars, referenced, ballast, Box::new(notify)).map_err(failed())?;
+        Engine::spawn(shared, checkpoint, monitor).map_err(JournalError::io("start a thread for", &path))
+    }
+}
+
+/// Returns the existing files whose missing end a snapshot needs.
+///
+/// A key index records only the greatest length that its values in a file have ever needed. Those at the end may be repaired or deleted.
+/// A tool reads the indexes for that. A server returns only what their totals prove, and checks the keys in the background.
+fn short_files(snapshots: &[SnapshotFile], lengths: &BTreeMap<u32, u64>, access: Access) -> BTreeSet<u32> {
+    let mut short = BTreeSet::new();
+    let mut live_bytes = BTreeMap::<u32, u64>::new();
+    for snapshot in snapshots {
+        let length_if_short =
+            |(file, end): (&u32, &u64)| Some((*file, *lengths.get(file).filter(|length| *length < end)?));
+        let mut suspects: BTreeMap<u32, u64> = snapshot.value_ends.iter().filter_map(length_if_short).collect();
+        let Some(index) = &snapshot.index else {
+            short.extend(suspects.into_keys());
+            continue;
+        };
+        for (file, (bytes, _)) in index.tree.totals().files {
+            let sum = live_bytes.entry(file).or_default();
+            *sum = sum.saturating_add(bytes);
+        }
+        if access == Access::Read {
+            suspects.retain(|file, _| !short.contains(file));
+            short.extend(index.tree.files_needed_beyond(suspects));
+        }
+    }
+    live_bytes.retain(|file, bytes| lengths.get(file).is_some_and(|length| *length < *bytes));
+    short.extend(live_bytes.into_keys());
+    short
 }

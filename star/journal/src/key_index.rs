@@ -51,8 +51,10 @@ pub(crate) use self::{
     compactor::Compactor,
     files::link_copy,
     flush::{Flush, FlushRequest},
+    read_ahead::with_read_ahead,
     recovery::{OpenIndex, Pointer, attach_indexes, is_newer, open_replaced_indexes},
     registry::Registry,
+    replace::replace_damaged_indexes,
 };
 pub use self::{
     flush::IndexChange,

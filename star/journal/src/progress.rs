@@ -5,8 +5,6 @@ use std::time::Duration;
 use star_core::{Clock, Time, planted::test_variable, status::LOADING_JOURNAL};
 use tracing::info;
 
-use crate::Journal;
-
 /// The time between two lines.
 const INTERVAL: Duration = Duration::from_secs(2);
 
@@ -36,20 +34,5 @@ impl Progress {
             self.logged_at = now;
             info!("{LOADING_JOURNAL} {}, {} of {} {}", self.stage, self.done, self.total, self.unit);
         }
-    }
-}
-
-impl Journal {
-    /// Returns [`Journal::log`], and logs the progress as it is consumed.
-    pub fn log_with_progress(&self) -> impl Iterator<Item = Option<&[u8]>> {
-        let total = self.batches().map(|batch| batch.len() as u64).sum();
-        let mut progress = Progress::new("replaying the log", total, "bytes");
-        self.log().inspect(move |batch| progress.advance(batch.map_or(0, <[u8]>::len) as u64))
-    }
-
-    /// Begins the stage that loads [`Journal::objects_outside_indexes`].
-    pub fn snapshot_progress(&self) -> Progress {
-        let plain = self.usable_snapshots().filter(|snapshot| snapshot.index.is_none());
-        Progress::new("restoring the snapshots", plain.map(|snapshot| snapshot.count).sum(), "objects")
     }
 }

@@ -35,7 +35,7 @@ pub(crate) use self::{
     copies::{best_copies, is_older_copy},
     generation::{Rollback, is_newer_generation},
     location::FILE_NUMBER_MAX,
-    rollback::{DIVERGED_JOURNAL, OLDER_JOURNAL, generation_name},
+    rollback::{DIVERGED_JOURNAL, OLDER_JOURNAL, check_unlisted_disks, generation_name},
     unused_copies::UnusedCopy,
 };
 use self::{
@@ -73,7 +73,7 @@ pub struct ValueLog {
     /// The last durable batch of the log, for the generations of the data directories.
     durable_batch: AtomicU64,
     /// The last incarnation that had used the journal before this start, or 0.
-    last_incarnation: AtomicU64,
+    pub(crate) last_incarnation: AtomicU64,
     /// Whether the journal was found to be an older copy.
     is_rolled_back: AtomicBool,
 }

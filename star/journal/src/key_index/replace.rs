@@ -29,112 +29,114 @@ fn fault_into_io(fault: ValueFault) -> io::Error {
     io::Error::other(if let ValueFault::Inaccessible(why) = fault { why } else { "a table is not intact".to_owned() })
 }
 
-impl Journal {
-    /// Verifies all key indexes, and replaces the damaged ones. The journal is [preserved](Self::preserve) before the first.
-    ///
-    /// `adapt` gets the state of a damaged index, and returns that of the new one. With `None`, the index stays as it is.
-    pub fn replace_damaged_indexes(
-        self,
-        stars: u16,
-        adapt: impl Fn(&Self, StarId, &[u8]) -> Option<Vec<u8>>,
-    ) -> Result<Self, JournalError> {
-        let failed = || JournalError::io("rebuild a key index in", &self.directory.path);
-        let mut next_id = self.listing.indexes().map(|(_, id)| id).max().unwrap_or(DAMAGED_ID);
-        let mut kept = None;
-        for star in (0..stars).map(StarId) {
-            let Some(damaged) = self.open_if_damaged(star).map_err(failed())? else { continue };
-            let Some(state) = adapt(&self, star, &damaged.state) else { continue };
-            let kept = match &kept {
-                Some(kept) => kept,
-                None => &*kept.insert(self.preserve().map_err(failed())?),
-            };
-            warn!(%star, kept = %kept.display(), "--lose-objects was given: rebuilding a damaged key index. A copy of the journal is kept");
-            next_id += 1;
-            if self.replace_index(&damaged, next_id, stars, &state).map_err(failed())? {
-                warn!(%star, "the key index is rebuilt, and has lost no object");
-            } else if damaged.tree.has_io_error() {
-                warn!(%star, kept = %kept.display(), "the key index is rebuilt without the keys of blocks for which the disk has returned an \
-                    I/O error. Those keys may be missing, outdated, or back after a delete. They may be intact in the kept copy. Once the \
-                    disk works, `star restore` of that directory adds the missing ones");
-            } else {
-                warn!(%star, "the key index is rebuilt. Keys of its unreadable parts may be missing, outdated, or back after a delete. \
-                    `star restore` of your latest backup adds the missing ones");
-            }
-        }
-        if kept.is_none() {
-            return Ok(self);
-        }
-        let (fs, options) = (Arc::clone(&self.directory.fs), self.options.clone());
-        drop(self);
-        Self::open_on(fs, options)
-    }
-
-    /// Opens a star's index as a tool does. Returns `None` if it is intact, if there is none, or if nothing of it is readable.
-    fn open_if_damaged(&self, star: StarId) -> io::Result<Option<OpenIndex>> {
-        let snapshot = self.snapshots.iter().find(|snapshot| snapshot.star == star);
-        let mut candidates = Vec::new();
-        if let Some(OpenIndex { tree, .. }) = snapshot.and_then(|snapshot| snapshot.index.as_ref()) {
-            let is_intact = tree.verify_tables().map_err(fault_into_io)?.is_empty();
-            candidates.extend((!is_intact).then(|| Pointer::to_any_manifest(tree.id)));
-        } else if let Some(state) = snapshot.and_then(|snapshot| snapshot.stored_state()) {
-            candidates.extend(Pointer::decode(state));
-        } else {
-            // The latest one may be from a rebuild that a crash has interrupted.
-            candidates = Pointer::to_each_index(&self.listing, star);
-        }
-        for pointer in candidates {
-            // Otherwise a missing temporary directory would look like an unreadable index.
-            tempfile::tempdir()
-                .map_err(|error| io::Error::other(format!("{error}. Set TMPDIR to a writable directory")))?;
-            match open(star, pointer, &self.directory.path_of(Name::Index(star, pointer.id)), Access::Read) {
-                Ok(index) => return Ok(Some(index)),
-                Err(error) if may_open_later(&error) => return Err(error),
-                Err(error) => warn!(%star, %error, "nothing of a damaged key index is readable"),
-            }
-        }
-        Ok(None)
-    }
-
-    /// Writes the new index, and makes it the star's snapshot. Returns whether it has all objects.
-    fn replace_index(&self, damaged: &OpenIndex, id: u64, stars: u16, state: &[u8]) -> io::Result<bool> {
-        let star = damaged.tree.star;
-        let path = self.directory.path_of(Name::Index(star, id));
-        let tree = IndexTree::open(star, id, &path)?;
-        // Otherwise each attempt on a full disk would leave a part of an index.
-        let is_complete = self.copy_objects(damaged, &tree, stars, state).inspect_err(|_| {
-            self.directory.remove(&path).unwrap_or_else(|error| warn!(%error, "an unfinished key index stays"));
-        })?;
-        NewSnapshot::begin(&self.directory, star, &Pointer::to(&tree)?)?.finish(damaged.needed_from)?;
-        self.directory.publish(Name::Snapshot(star))?;
-        self.directory.sync()?;
-        Ok(is_complete)
-    }
-
-    /// Writes the usable objects to an empty index. Returns whether those are all.
-    fn copy_objects(&self, damaged: &OpenIndex, tree: &IndexTree, stars: u16, state: &[u8]) -> io::Result<bool> {
-        self.directory.sync()?;
-        let source = Source {
-            tree: &damaged.tree,
-            stars,
-            files: (!damaged.tree.lost.is_empty() && !self.values.lacks_disks())
-                .then(|| self.values.lengths().into_keys().collect()),
+/// Implements [`Journal::replace_damaged_indexes`].
+pub(crate) fn replace_damaged_indexes(
+    journal: Journal,
+    stars: u16,
+    adapt: impl Fn(&Journal, StarId, &[u8]) -> Option<Vec<u8>>,
+) -> Result<Journal, JournalError> {
+    let failed = || JournalError::io("rebuild a key index in", &journal.directory.path);
+    let mut next_id = journal.listing.indexes().map(|(_, id)| id).max().unwrap_or(DAMAGED_ID);
+    let mut kept = None;
+    for star in (0..stars).map(StarId) {
+        let Some(damaged) = open_if_damaged(&journal, star).map_err(failed())? else { continue };
+        let Some(state) = adapt(&journal, star, &damaged.state) else { continue };
+        let kept = match &kept {
+            Some(kept) => kept,
+            None => &*kept.insert(journal.preserve().map_err(failed())?),
         };
-        let mut writer = Writer { tree, flush: None, ascending: Some(String::new()), bytes: 0, flushes: 0 };
-        let mut is_complete = true;
-        let mut written = Ok(());
-        let gaps = damaged.tree.salvage(&KeyRange::new("", None), |key, record| {
-            if written.is_ok() {
-                written = source.is_usable(&record).and_then(|is_usable| {
-                    is_complete &= is_usable;
-                    if is_usable { writer.add(key.as_str(), record) } else { Ok(()) }
-                });
-            }
-        });
-        is_complete &= gaps.map_err(fault_into_io)?.is_empty();
-        written?;
-        writer.finish_flush(damaged.needed_from, state)?;
-        Ok(is_complete)
+        warn!(%star, kept = %kept.display(), "--lose-objects was given: rebuilding a damaged key index. A copy of the journal is kept");
+        next_id += 1;
+        if replace_index(&journal, &damaged, next_id, stars, &state).map_err(failed())? {
+            warn!(%star, "the key index is rebuilt, and has lost no object");
+        } else if damaged.tree.has_io_error() {
+            warn!(%star, kept = %kept.display(), "the key index is rebuilt without the keys of blocks for which the disk has returned an \
+                I/O error. Those keys may be missing, outdated, or back after a delete. They may be intact in the kept copy. Once the \
+                disk works, `star restore` of that directory adds the missing ones");
+        } else {
+            warn!(%star, "the key index is rebuilt. Keys of its unreadable parts may be missing, outdated, or back after a delete. \
+                `star restore` of your latest backup adds the missing ones");
+        }
     }
+    if kept.is_none() {
+        return Ok(journal);
+    }
+    let (fs, options) = (Arc::clone(&journal.directory.fs), journal.options.clone());
+    drop(journal);
+    Journal::open_on(fs, options)
+}
+
+/// Opens a star's index as a tool does. Returns `None` if it is intact, if there is none, or if nothing of it is readable.
+fn open_if_damaged(journal: &Journal, star: StarId) -> io::Result<Option<OpenIndex>> {
+    let snapshot = journal.snapshots.iter().find(|snapshot| snapshot.star == star);
+    let mut candidates = Vec::new();
+    if let Some(OpenIndex { tree, .. }) = snapshot.and_then(|snapshot| snapshot.index.as_ref()) {
+        let is_intact = tree.verify_tables().map_err(fault_into_io)?.is_empty();
+        candidates.extend((!is_intact).then(|| Pointer::to_any_manifest(tree.id)));
+    } else if let Some(state) = snapshot.and_then(|snapshot| snapshot.stored_state()) {
+        candidates.extend(Pointer::decode(state));
+    } else {
+        // The latest one may be from a rebuild that a crash has interrupted.
+        candidates = Pointer::to_each_index(&journal.listing, star);
+    }
+    for pointer in candidates {
+        // Otherwise a missing temporary directory would look like an unreadable index.
+        tempfile::tempdir()
+            .map_err(|error| io::Error::other(format!("{error}. Set TMPDIR to a writable directory")))?;
+        match open(star, pointer, &journal.directory.path_of(Name::Index(star, pointer.id)), Access::Read) {
+            Ok(index) => return Ok(Some(index)),
+            Err(error) if may_open_later(&error) => return Err(error),
+            Err(error) => warn!(%star, %error, "nothing of a damaged key index is readable"),
+        }
+    }
+    Ok(None)
+}
+
+/// Writes the new index, and makes it the star's snapshot. Returns whether it has all objects.
+fn replace_index(journal: &Journal, damaged: &OpenIndex, id: u64, stars: u16, state: &[u8]) -> io::Result<bool> {
+    let star = damaged.tree.star;
+    let path = journal.directory.path_of(Name::Index(star, id));
+    let tree = IndexTree::open(star, id, &path)?;
+    // Otherwise each attempt on a full disk would leave a part of an index.
+    let is_complete = copy_objects(journal, damaged, &tree, stars, state).inspect_err(|_| {
+        journal.directory.remove(&path).unwrap_or_else(|error| warn!(%error, "an unfinished key index stays"));
+    })?;
+    NewSnapshot::begin(&journal.directory, star, &Pointer::to(&tree)?)?.finish(damaged.needed_from)?;
+    journal.directory.publish(Name::Snapshot(star))?;
+    journal.directory.sync()?;
+    Ok(is_complete)
+}
+
+/// Writes the usable objects to an empty index. Returns whether those are all.
+fn copy_objects(
+    journal: &Journal,
+    damaged: &OpenIndex,
+    tree: &IndexTree,
+    stars: u16,
+    state: &[u8],
+) -> io::Result<bool> {
+    journal.directory.sync()?;
+    let source = Source {
+        tree: &damaged.tree,
+        stars,
+        files: (!damaged.tree.lost.is_empty() && !journal.values.lacks_disks())
+            .then(|| journal.values.lengths().into_keys().collect()),
+    };
+    let mut writer = Writer { tree, flush: None, ascending: Some(String::new()), bytes: 0, flushes: 0 };
+    let mut is_complete = true;
+    let mut written = Ok(());
+    let gaps = damaged.tree.salvage(&KeyRange::new("", None), |key, record| {
+        if written.is_ok() {
+            written = source.is_usable(&record).and_then(|is_usable| {
+                is_complete &= is_usable;
+                if is_usable { writer.add(key.as_str(), record) } else { Ok(()) }
+            });
+        }
+    });
+    is_complete &= gaps.map_err(fault_into_io)?.is_empty();
+    written?;
+    writer.finish_flush(damaged.needed_from, state)?;
+    Ok(is_complete)
 }
 
 /// A damaged index.

@@ -46,9 +46,13 @@ pub(crate) const DIVERGED_JOURNAL: &str = "two copies of the journal have each h
 pub struct FileHold(Arc<AtomicBool>);
 
 impl FileHold {
+    pub(crate) fn set(&self, is_held: bool) {
+        self.0.store(is_held, Relaxed);
+    }
+
     /// Lets the journal remove the files that it does not need.
     pub fn release(&self) {
-        self.0.store(false, Relaxed);
+        self.set(false);
     }
 
     /// Returns whether the files are kept.
@@ -227,69 +231,27 @@ impl ValueLog {
     }
 }
 
-impl Journal {
-    /// Keeps all value files from being removed until the result is released. `None` if no data disk has any.
-    ///
-    /// Release it once the cluster has shown that no star needs a newer copy of this journal.
-    pub fn hold_value_files(&self) -> Option<FileHold> {
-        let is_needed = !self.values.files_on_data_disks().is_empty() && !is_planted("old-values-not-held");
-        self.hold.0.store(is_needed, Relaxed);
-        is_needed.then(|| self.hold.clone())
+/// Implements [`Journal::check_unlisted_disks`].
+pub(crate) fn check_unlisted_disks(journal: &Journal) -> Result<(), JournalError> {
+    let latest = journal.values.last_incarnation.load(Relaxed);
+    if latest == 0 {
+        return Ok(());
     }
-
-    /// If the journal is an older copy, returns the last incarnation of its server whose writes it may lack.
-    ///
-    /// `latest` is the last one that the journal has. Later starts return the same, until the journal has taken its disks over.
-    pub fn void_incarnations(&mut self, latest: u64) -> Option<u64> {
-        let rollback = self.rollback.as_mut()?;
-        if rollback.incarnation == 0 {
-            rollback.incarnation = latest;
-        }
-        Some(rollback.incarnation)
-    }
-
-    /// Tells the journal the last incarnation that has used it, or 0. New data directories record it.
-    pub fn set_last_incarnation(&self, incarnation: u64) {
-        self.values.last_incarnation.store(incarnation, Relaxed);
-    }
-
-    /// Fails if a later start of the server has created a directory on a configured disk that this copy does not list.
-    ///
-    /// Call it after [`Journal::set_last_incarnation`], and before the start creates a directory of its own there.
-    pub fn check_unlisted_disks(&self) -> Result<(), JournalError> {
-        let latest = self.values.last_incarnation.load(Relaxed);
-        if latest == 0 {
-            return Ok(());
-        }
-        let (list, fs) = (DiskList::load(&self.directory)?, &self.directory.fs);
-        let is_successor = |path: &Path| {
-            let name = generation_name(path);
-            let found = Directory::open(Arc::clone(fs), path).and_then(|directory| Found::read(&directory, name));
-            !self.listing.names.contains(&name)
-                && found.is_ok_and(|found| found.intact().is_some_and(|other| other.predecessor >= latest))
-        };
-        // What is unreadable proves nothing. The start reports a disk that it cannot add.
-        let unlisted = self.options.data_directories.iter().filter(|root| !list.has_disk_at(root));
-        let mut paths = unlisted.flat_map(|root| fs.list(&list.parent_under(root)).unwrap_or_default());
-        let Some(path) = paths.find(|path| is_successor(path)) else { return Ok(()) };
-        let what = format!(
-            "it is an older copy, from before a newer journal created {}. Mount the newest journal and restart the server. If that \
-             is gone, one start with --lose-objects continues from this copy",
-            path.display()
-        );
-        Err(JournalError::Unusable { path: self.directory.path.clone(), what })
-    }
-
-    /// Opens the journal again, with the data disks that are older copies. What they lack counts as damaged.
-    pub fn accept_older_disks(self) -> Result<Self, JournalError> {
-        if self.older_disks.is_empty() {
-            return Ok(self);
-        }
-        for path in self.older_disks.iter().map(|name| self.directory.path_of(*name)) {
-            self.directory.remove(&path).map_err(JournalError::io("remove", &path))?;
-        }
-        let (fs, options) = (Arc::clone(&self.directory.fs), self.options.clone());
-        drop(self);
-        Self::open_on(fs, options)
-    }
+    let (list, fs) = (DiskList::load(&journal.directory)?, &journal.directory.fs);
+    let is_successor = |path: &Path| {
+        let name = generation_name(path);
+        let found = Directory::open(Arc::clone(fs), path).and_then(|directory| Found::read(&directory, name));
+        !journal.listing.names.contains(&name)
+            && found.is_ok_and(|found| found.intact().is_some_and(|other| other.predecessor >= latest))
+    };
+    // What is unreadable proves nothing. The start reports a disk that it cannot add.
+    let unlisted = journal.options.data_directories.iter().filter(|root| !list.has_disk_at(root));
+    let mut paths = unlisted.flat_map(|root| fs.list(&list.parent_under(root)).unwrap_or_default());
+    let Some(path) = paths.find(|path| is_successor(path)) else { return Ok(()) };
+    let what = format!(
+        "it is an older copy, from before a newer journal created {}. Mount the newest journal and restart the server. If that \
+         is gone, one start with --lose-objects continues from this copy",
+        path.display()
+    );
+    Err(JournalError::Unusable { path: journal.directory.path.clone(), what })
 }
