@@ -26,7 +26,7 @@ mod tree;
 
 use std::{
     collections::BTreeMap,
-    io,
+    fs, io,
     path::{Path, PathBuf},
     sync::{
         Arc, LazyLock, OnceLock,
@@ -34,15 +34,17 @@ use std::{
     },
 };
 
-use lsm_tree::{Cache, DescriptorTable, KvPair};
+use compact_str::CompactString;
+use lsm_tree::{Cache, DescriptorTable, KvPair, Table};
 use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Serialize};
 use star_core::{
-    Clock, StarId, Time,
+    Clock, Key, StarId, Time,
     memory::{Budget, Consumer, Gauge},
     message::from_postcard,
     object::{Catalog, RunId},
     planted::is_planted,
+    storage::IndexCompactionStatus,
     store::ValueFault,
 };
 use tracing::warn;
@@ -55,6 +57,12 @@ pub(crate) use self::{
     recovery::{OpenIndex, Pointer, attach_indexes, is_newer, open_replaced_indexes},
     registry::Registry,
     replace::replace_damaged_indexes,
+};
+use self::{
+    cursor::Cursor,
+    files::verify_table,
+    manifest::{COPY, Manifest, ManifestCopy},
+    scan::decode_object,
 };
 pub use self::{
     flush::IndexChange,
@@ -129,7 +137,7 @@ pub struct IndexTree {
     /// Shared while tables are written, and exclusive while the directory must not change.
     writing: RwLock<()>,
     /// `None` while its manifest has no copy.
-    copied: Mutex<Option<manifest::Copied>>,
+    copied: Mutex<Option<Copied>>,
     schedule: Mutex<schedule::Schedule>,
     empty_ranges: Mutex<cursor::EmptyRanges>,
     /// The obsolete keys that scans have stepped over since the last full compaction began.
@@ -171,6 +179,18 @@ fn tagged(tag: u8, key: &[u8]) -> Vec<u8> {
 
 fn decode_counts(bytes: &[u8]) -> io::Result<(u64, u64)> {
     from_postcard(bytes).map_err(|_| malformed("a run"))
+}
+
+struct Due {
+    position: Vec<u8>,
+    objects: Vec<(Key, Record)>,
+}
+
+/// The manifest that the copy has.
+struct Copied {
+    number: u64,
+    /// These keep a compaction from removing the files.
+    _tables: Vec<Table>,
 }
 
 impl IndexTree {
@@ -301,5 +321,193 @@ impl IndexTree {
             catalog.add_run(RunId::from(u128::from_be_bytes(id)), chunks, references);
         }
         Ok(catalog)
+    }
+
+    fn objects(&self, start: &[u8], end: &[u8]) -> impl Iterator<Item = io::Result<(CompactString, Record)>> + use<> {
+        self.entries(tag::OBJECT, start, Some(end)).map(decode_object)
+    }
+
+    /// Reads up to `count` objects from the start of a range, perhaps without [`RemovedKeys`]. This waits for the disk.
+    pub fn read_interval(&self, range: &KeyRange, count: usize) -> Result<Interval, ValueFault> {
+        let objects = Cursor::new(self, tag::OBJECT, &range.start, &range.end, None).map(decode_object);
+        let objects = objects.take(count).collect::<io::Result<Vec<_>>>();
+        let objects = objects.map_err(|error| self.fault(&error))?;
+        let last = objects.last().filter(|_| objects.len() == count);
+        let end = last.map_or_else(|| range.end.clone(), |(key, _)| KeyRange::successor(key));
+        Ok(Interval { range: KeyRange { start: range.start.clone(), end }, objects })
+    }
+
+    /// Returns up to `count` objects that expire by `now_ms`, in order of their times, with the position after the last one.
+    fn due(&self, position: &[u8], now_ms: u64, count: usize) -> Result<Due, ValueFault> {
+        let mut due = Due { position: position.to_vec(), objects: Vec::new() };
+        for entry in Cursor::new(self, tag::DEADLINE, position, &(now_ms + 1).to_be_bytes(), None).take(count) {
+            let (key, _) = entry.map_err(|error| self.fault(&error))?;
+            due.position = [&key[1..], &[0]].concat();
+            let name = key.get(9..).and_then(|name| str::from_utf8(name).ok());
+            let name = name.ok_or_else(|| self.fault(&malformed("a key")))?;
+            match self.get(name) {
+                Err(ValueFault::Damaged) => {}
+                found => due.objects.extend(found?.map(|record| (Key::new(name), record))),
+            }
+        }
+        Ok(due)
+    }
+
+    /// Records that the keys of all flushes so far have left the [`RemovedKeys`], unless they were removed again.
+    pub fn acknowledge_flushes(&self) {
+        let seqno = self.tree.current_version().seqno();
+        self.empty_ranges.lock().acknowledged = seqno;
+    }
+
+    /// Calls `visit` for each readable object in a range. Returns the parts of the range in which objects may be missing or outdated.
+    ///
+    /// The objects in those parts may come in any order, and more than once.
+    pub fn salvage(&self, range: &KeyRange, mut visit: impl FnMut(Key, Record)) -> Result<Vec<KeyRange>, ValueFault> {
+        let mut gaps = salvage::scan_around_damage(self, range, &mut visit)?;
+        for gap in &gaps {
+            salvage::look_up_each(self, gap, &mut visit)?;
+        }
+        let [start, end] = [&range.start, &range.end].map(|key| tagged(tag::OBJECT, key));
+        let overlaps =
+            self.lost.iter().map(|lost| (start.clone().max(lost.start.clone()), end.clone().min(lost.end.clone())));
+        let overlaps = overlaps.filter(|(start, end)| start < end);
+        gaps.extend(overlaps.map(|(start, end)| KeyRange { start: start[1..].to_vec(), end: end[1..].to_vec() }));
+        Ok(gaps)
+    }
+
+    // The files of its tables.
+
+    fn measure(&self) {
+        self.bytes.store(self.tree.current_version().bytes(), Relaxed);
+    }
+
+    /// Records damage if a table's file is gone. Reads may still succeed through its descriptor, but the next start would fail.
+    pub(crate) fn check_tables_exist(&self) {
+        if let Some(table) = self.removed_table() {
+            self.fault(&io::Error::other(format!("table {table} was removed while the server runs")));
+        }
+    }
+
+    /// Returns the number of a table whose file is gone.
+    pub(crate) fn removed_table(&self) -> Option<u64> {
+        let version = self.tree.current_version();
+        version.iter_tables().find(|table| matches!(table.path.try_exists(), Ok(false))).map(Table::id)
+    }
+
+    /// Reads all tables, and returns the numbers of those that differ from their checksums. That finds damage outside the objects too.
+    pub fn verify_tables(&self) -> Result<Vec<u64>, ValueFault> {
+        let mut damaged = Vec::new();
+        for table in self.tree.current_version().iter_tables() {
+            match verify_table(table, |_| Ok(())).map_err(|error| self.fault(&error)) {
+                Ok(()) => {}
+                Err(ValueFault::Damaged) => damaged.push(table.id()),
+                Err(fault) => return Err(fault),
+            }
+        }
+        Ok(damaged)
+    }
+
+    /// Compares each table with its checksum, bypassing the page cache. Returns false if one was inaccessible, or `pace` has failed.
+    pub(crate) fn scrub(&self, mut pace: impl FnMut(usize) -> io::Result<()>) -> bool {
+        let mut last = None;
+        while self.damaged_since().is_none() && !self.is_closed.load(Relaxed) {
+            let version = self.tree.current_version();
+            let later = version.iter_tables().filter(|table| Some(table.id()) > last);
+            // The clone keeps a compaction from removing the file.
+            let Some(table) = later.min_by_key(|table| table.id()).cloned() else { break };
+            drop(version);
+            last = Some(table.id());
+            let mut is_interrupted = false;
+            match verify_table(&table, |bytes| pace(bytes).inspect_err(|_| is_interrupted = true)) {
+                Ok(()) => {}
+                Err(error) if is_interrupted || is_transient(&error) => return false,
+                Err(error) => drop(self.fault(&error)),
+            }
+        }
+        true
+    }
+
+    // The manifest and its copy.
+
+    fn manifest(&self) -> u64 {
+        self.tree.current_version().id()
+    }
+
+    fn current_tables(&self) -> Copied {
+        let version = self.tree.current_version();
+        let tables = version.iter_tables().filter(|_| !is_planted("index-copied-tables-removed"));
+        Copied { number: version.id(), _tables: tables.cloned().collect() }
+    }
+
+    /// Records that the copy has the manifest with which the tree was just opened.
+    fn keep_manifest_copy(&self) {
+        *self.copied.lock() = Some(self.current_tables());
+    }
+
+    /// Brings the copy up to date, and returns the manifest's number. If the copy cannot be written, the index has none until a later call.
+    ///
+    /// Fails if the manifest or the header cannot be read. The earlier copy and its tables then stay, because a start needs them.
+    fn copy_manifest(&self) -> io::Result<u64> {
+        let mut copied = self.copied.lock();
+        if let Some(copied) = copied.as_ref().filter(|copied| copied.number == self.manifest()) {
+            return Ok(copied.number);
+        }
+        let (current, copy) = self.read_for_copy().inspect_err(|error| {
+            warn!(directory = %self.path.display(), %error, "the new manifest of a key index cannot be read back");
+            if is_planted("index-last-manifest-removed") {
+                self.remove_copy();
+            }
+        })?;
+        let number = current.number;
+        match copy.map(|copy| copy.write(&self.path)) {
+            None => {}
+            Some(Ok(())) => *copied = Some(current),
+            Some(Err(error)) => {
+                warn!(directory = %self.path.display(), %error, "the manifest of a key index cannot be copied now");
+                if !is_planted("index-outdated-copy-kept") {
+                    self.remove_copy();
+                }
+                *copied = None;
+            }
+        }
+        Ok(number)
+    }
+
+    /// If this fails or a crash undoes it, the snapshot file still makes a start refuse the copy of an earlier checkpoint.
+    fn remove_copy(&self) {
+        let _ = fs::remove_file(self.path.join(COPY));
+    }
+
+    /// Reads the current manifest and its header from disk. There is nothing to copy before the first checkpoint.
+    fn read_for_copy(&self) -> io::Result<(Copied, Option<ManifestCopy>)> {
+        let _unchanged = self.tree.lock_manifest();
+        let current = self.current_tables();
+        let Some(header) = self.read(&[tag::HEADER])? else { return Ok((current, None)) };
+        let manifest = Manifest::read(&self.path)?;
+        if manifest.number != current.number {
+            return Err(io::Error::other("the last change of the manifest has failed"));
+        }
+        Ok((current, Some(ManifestCopy { manifest, header: header.to_vec() })))
+    }
+
+    /// Returns false if the manifest on disk or its copy is missing or damaged. The next checkpoint replaces both.
+    pub(crate) fn has_intact_manifest(&self) -> bool {
+        let Some(_exclusive) = self.writing.try_write() else { return true };
+        let copy_error = self.copied.lock().as_ref().and_then(|_| ManifestCopy::read(&self.path).err());
+        Manifest::read(&self.path).err().iter().chain(&copy_error).all(is_transient)
+    }
+
+    // Compaction, which the `Compactor` carries out.
+
+    /// Asks for a full compaction of all flushes so far. Returns whether the one with this number has ended.
+    pub fn request_compaction(&self, number: u64) -> bool {
+        let mut schedule = self.schedule.lock();
+        schedule.requested = number;
+        schedule.finished == number
+    }
+
+    /// Adds the state of its compaction to a server's.
+    pub fn report_compaction(&self, status: &mut IndexCompactionStatus) {
+        schedule::report_compaction(self, status);
     }
 }

@@ -19,8 +19,8 @@ use tracing::warn;
 
 use super::{
     IndexTree,
-    schedule::{Effort, Failure, Pass},
-    step::StepError,
+    schedule::{Effort, Failure, Pass, after_step, next_pass},
+    step::{StepError, push_down},
     table_writer::ClaimSpace,
 };
 use crate::{
@@ -148,7 +148,7 @@ fn compact_each_once(shared: &Shared, pace: &mut Pace) -> bool {
         || (shared.log_free_bytes() / shared.journals_on_disk()).saturating_add(shared.ballast.lock().bytes);
     for index in shared.indexes.trees() {
         let begun = Clock.now();
-        let Some(pass) = index.compact(effort, &free_bytes, &|| shared.claim_space_for_tables()) else { continue };
+        let Some(pass) = compact(&index, effort, &free_bytes, &|| shared.claim_space_for_tables()) else { continue };
         has_changed = true;
         if pass.is_optional {
             pace.paused_until = pace.paused_until.max(begun) + Clock.now().since(begun) * (PAUSE_FACTOR + 1);
@@ -158,54 +158,52 @@ fn compact_each_once(shared: &Shared, pace: &mut Pace) -> bool {
     has_changed
 }
 
-impl IndexTree {
-    /// Takes the next step of a compaction, if one is due. Returns its pass if it has succeeded.
-    pub(super) fn compact(
-        &self,
-        effort: Effort,
-        free_bytes: &dyn Fn() -> u64,
-        claim_space: ClaimSpace<'_>,
-    ) -> Option<Pass> {
-        if self.damaged_since().is_some() || self.is_closed.load(Relaxed) {
-            return None;
-        }
-        let next = self.next_pass(effort, Clock.now());
-        let runs: Vec<u64> = self.tree.current_version().runs.iter().map(|run| run.id).collect();
-        let stepped = next.and_then(|(run, pass)| {
-            let result = self.push_down(run, free_bytes(), claim_space);
-            result.map_err(|error| self.on_failed_step(error)).is_ok().then_some(pass)
-        });
-        let _writing = self.writing.read();
-        let now = Clock.now();
-        let is_due = stepped.is_some() || now >= self.schedule.lock().next_copy;
-        // A journal that closes needs the copy too, because dropping the index removes the merged tables.
-        let is_removed = self.is_closed.load(Relaxed) && !self.path.exists();
-        // It logs a failure. The merged tables may then stay until a later call.
-        if is_due && !is_removed && (self.copy_manifest().is_err() || self.copied.lock().is_none()) {
-            self.schedule.lock().next_copy = now + RETRY_PAUSE;
-        }
-        self.measure();
-        // This may report the end of a requested compaction, so it follows the removal of the merged tables.
-        if stepped.is_some() {
-            self.after_step(&runs);
-        }
-        stepped
+/// Takes the next step of a compaction, if one is due. Returns its pass if it has succeeded.
+pub(super) fn compact(
+    index: &IndexTree,
+    effort: Effort,
+    free_bytes: &dyn Fn() -> u64,
+    claim_space: ClaimSpace<'_>,
+) -> Option<Pass> {
+    if index.damaged_since().is_some() || index.is_closed.load(Relaxed) {
+        return None;
     }
+    let next = next_pass(index, effort, Clock.now());
+    let runs: Vec<u64> = index.tree.current_version().runs.iter().map(|run| run.id).collect();
+    let stepped = next.and_then(|(run, pass)| {
+        let result = push_down(index, run, free_bytes(), claim_space);
+        result.map_err(|error| on_failed_step(index, error)).is_ok().then_some(pass)
+    });
+    let _writing = index.writing.read();
+    let now = Clock.now();
+    let is_due = stepped.is_some() || now >= index.schedule.lock().next_copy;
+    // A journal that closes needs the copy too, because dropping the index removes the merged tables.
+    let is_removed = index.is_closed.load(Relaxed) && !index.path.exists();
+    // It logs a failure. The merged tables may then stay until a later call.
+    if is_due && !is_removed && (index.copy_manifest().is_err() || index.copied.lock().is_none()) {
+        index.schedule.lock().next_copy = now + RETRY_PAUSE;
+    }
+    index.measure();
+    // This may report the end of a requested compaction, so it follows the removal of the merged tables.
+    if stepped.is_some() {
+        after_step(index, &runs);
+    }
+    stepped
+}
 
-    fn on_failed_step(&self, error: StepError) {
-        let cause = match error {
-            _ if self.is_closed.load(Relaxed) => return,
-            StepError::Write(error) if !is_planted("index-write-error-is-damage") => error.to_string(),
-            StepError::Read(error) | StepError::Write(error) => match self.fault(&error) {
-                ValueFault::Inaccessible(cause) => cause,
-                ValueFault::Damaged => return,
-            },
-        };
-        let seqno = self.tree.current_version().seqno();
-        let failure = Failure { cause: cause.clone(), retry_at: Clock.now() + RETRY_PAUSE, seqno };
-        let earlier = self.schedule.lock().failure.replace(failure);
-        if earlier.is_none() {
-            warn!(directory = %self.path.display(), cause, "a key index cannot be compacted now; it is intact, and the server tries again");
-        }
+fn on_failed_step(index: &IndexTree, error: StepError) {
+    let cause = match error {
+        _ if index.is_closed.load(Relaxed) => return,
+        StepError::Write(error) if !is_planted("index-write-error-is-damage") => error.to_string(),
+        StepError::Read(error) | StepError::Write(error) => match index.fault(&error) {
+            ValueFault::Inaccessible(cause) => cause,
+            ValueFault::Damaged => return,
+        },
+    };
+    let seqno = index.tree.current_version().seqno();
+    let failure = Failure { cause: cause.clone(), retry_at: Clock.now() + RETRY_PAUSE, seqno };
+    let earlier = index.schedule.lock().failure.replace(failure);
+    if earlier.is_none() {
+        warn!(directory = %index.path.display(), cause, "a key index cannot be compacted now; it is intact, and the server tries again");
     }
 }

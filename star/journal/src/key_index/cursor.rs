@@ -1,7 +1,11 @@
 //! Iterates over the live entries of an index, and remembers long ranges without any. Until compaction has removed their entries, only
 //! the first scan steps over them.
 
-use std::{collections::VecDeque, io, sync::Arc, sync::atomic::Ordering::Relaxed};
+use std::{
+    collections::VecDeque,
+    io,
+    sync::{Arc, atomic::Ordering::Relaxed},
+};
 
 use lsm_tree::{InternalValue, KvPair, SeqNo, Table};
 use star_core::planted::is_planted;
@@ -161,13 +165,5 @@ impl Iterator for Cursor<'_> {
                 }
             }
         }
-    }
-}
-
-impl IndexTree {
-    /// Records that the keys of all flushes so far have left the [`RemovedKeys`], unless they were removed again.
-    pub fn acknowledge_flushes(&self) {
-        let seqno = self.tree.current_version().seqno();
-        self.empty_ranges.lock().acknowledged = seqno;
     }
 }

@@ -4,14 +4,12 @@ use std::{
     fs,
     io::{self, Read},
     path::Path,
-    sync::atomic::Ordering::Relaxed,
 };
 
 use lsm_tree::Table;
-use star_core::store::ValueFault;
 use xxhash_rust::xxh3::Xxh3;
 
-use super::{IndexTree, manifest::Manifest};
+use super::manifest::Manifest;
 use crate::{
     contents::Uncached,
     fs::{Os, if_found},
@@ -55,59 +53,7 @@ pub(super) fn mirror(from: &Path, manifest: &Manifest) -> io::Result<tempfile::T
     Ok(mirror)
 }
 
-impl IndexTree {
-    pub(super) fn measure(&self) {
-        self.bytes.store(self.tree.current_version().bytes(), Relaxed);
-    }
-
-    /// Records damage if a table's file is gone. Reads may still succeed through its descriptor, but the next start would fail.
-    pub(crate) fn check_tables_exist(&self) {
-        if let Some(table) = self.removed_table() {
-            self.fault(&io::Error::other(format!("table {table} was removed while the server runs")));
-        }
-    }
-
-    /// Returns the number of a table whose file is gone.
-    pub(crate) fn removed_table(&self) -> Option<u64> {
-        let version = self.tree.current_version();
-        version.iter_tables().find(|table| matches!(table.path.try_exists(), Ok(false))).map(Table::id)
-    }
-
-    /// Reads all tables, and returns the numbers of those that differ from their checksums. That finds damage outside the objects too.
-    pub fn verify_tables(&self) -> Result<Vec<u64>, ValueFault> {
-        let mut damaged = Vec::new();
-        for table in self.tree.current_version().iter_tables() {
-            match verify_table(table, |_| Ok(())).map_err(|error| self.fault(&error)) {
-                Ok(()) => {}
-                Err(ValueFault::Damaged) => damaged.push(table.id()),
-                Err(fault) => return Err(fault),
-            }
-        }
-        Ok(damaged)
-    }
-
-    /// Compares each table with its checksum, bypassing the page cache. Returns false if one was inaccessible, or `pace` has failed.
-    pub(crate) fn scrub(&self, mut pace: impl FnMut(usize) -> io::Result<()>) -> bool {
-        let mut last = None;
-        while self.damaged_since().is_none() && !self.is_closed.load(Relaxed) {
-            let version = self.tree.current_version();
-            let later = version.iter_tables().filter(|table| Some(table.id()) > last);
-            // The clone keeps a compaction from removing the file.
-            let Some(table) = later.min_by_key(|table| table.id()).cloned() else { break };
-            drop(version);
-            last = Some(table.id());
-            let mut is_interrupted = false;
-            match verify_table(&table, |bytes| pace(bytes).inspect_err(|_| is_interrupted = true)) {
-                Ok(()) => {}
-                Err(error) if is_interrupted || super::is_transient(&error) => return false,
-                Err(error) => drop(self.fault(&error)),
-            }
-        }
-        true
-    }
-}
-
-fn verify_table(table: &Table, pace: impl FnMut(usize) -> io::Result<()>) -> io::Result<()> {
+pub(super) fn verify_table(table: &Table, pace: impl FnMut(usize) -> io::Result<()>) -> io::Result<()> {
     if checksum_of(&table.path, pace)? != table.checksum().into_u128() {
         return Err(io::Error::other(format!("table {} has a wrong checksum", table.id())));
     }

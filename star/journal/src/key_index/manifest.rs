@@ -12,20 +12,18 @@ use std::{
     path::Path,
 };
 
-use lsm_tree::Table;
 use serde::{Deserialize, Serialize};
 use star_core::{
     durable_file,
     message::{from_postcard, to_postcard},
     planted::is_planted,
 };
-use tracing::warn;
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::{IndexTree, is_transient, malformed, tag, tree::Version};
+use super::{is_transient, malformed, tree::Version};
 
 const CURRENT: &str = "current";
-const COPY: &str = "manifest-copy";
+pub(super) const COPY: &str = "manifest-copy";
 
 /// A file has this name until it is complete.
 const UNFINISHED: &str = "manifest.new";
@@ -134,20 +132,20 @@ fn replace_file(directory: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
 
 /// What the file `manifest-copy` has after its checksum.
 #[derive(Debug, Serialize, Deserialize)]
-struct ManifestCopy {
-    manifest: Manifest,
+pub(super) struct ManifestCopy {
+    pub(super) manifest: Manifest,
     /// The tree's [header](super::Header), which is needed to open it too.
-    header: Vec<u8>,
+    pub(super) header: Vec<u8>,
 }
 
 impl ManifestCopy {
-    fn read(directory: &Path) -> io::Result<Self> {
+    pub(super) fn read(directory: &Path) -> io::Result<Self> {
         let file = fs::read(directory.join(COPY))?;
         let intact = file.split_first_chunk().filter(|(checksum, body)| **checksum == xxh3_128(body).to_le_bytes());
         intact.and_then(|(_, body)| from_postcard(body).ok()).ok_or_else(|| malformed("the copy of the manifest"))
     }
 
-    fn write(&self, directory: &Path) -> io::Result<()> {
+    pub(super) fn write(&self, directory: &Path) -> io::Result<()> {
         let mut body = Vec::new();
         to_postcard(self, &mut body);
         replace_file(directory, COPY, &[&xxh3_128(&body).to_le_bytes()[..], &body].concat())
@@ -205,82 +203,5 @@ impl RecoveredManifest {
                 Err(io::Error::other(format!("neither its manifest nor `manifest-copy` is usable: {error}")))
             }
         }
-    }
-}
-
-/// The manifest that the copy has.
-pub(super) struct Copied {
-    number: u64,
-    /// These keep a compaction from removing the files.
-    _tables: Vec<Table>,
-}
-
-impl IndexTree {
-    pub(crate) fn manifest(&self) -> u64 {
-        self.tree.current_version().id()
-    }
-
-    fn current_tables(&self) -> Copied {
-        let version = self.tree.current_version();
-        let tables = version.iter_tables().filter(|_| !is_planted("index-copied-tables-removed"));
-        Copied { number: version.id(), _tables: tables.cloned().collect() }
-    }
-
-    /// Records that the copy has the manifest with which the tree was just opened.
-    pub(super) fn keep_manifest_copy(&self) {
-        *self.copied.lock() = Some(self.current_tables());
-    }
-
-    /// Brings the copy up to date, and returns the manifest's number. If the copy cannot be written, the index has none until a later call.
-    ///
-    /// Fails if the manifest or the header cannot be read. The earlier copy and its tables then stay, because a start needs them.
-    pub(super) fn copy_manifest(&self) -> io::Result<u64> {
-        let mut copied = self.copied.lock();
-        if let Some(copied) = copied.as_ref().filter(|copied| copied.number == self.manifest()) {
-            return Ok(copied.number);
-        }
-        let (current, copy) = self.read_for_copy().inspect_err(|error| {
-            warn!(directory = %self.path.display(), %error, "the new manifest of a key index cannot be read back");
-            if is_planted("index-last-manifest-removed") {
-                self.remove_copy();
-            }
-        })?;
-        let number = current.number;
-        match copy.map(|copy| copy.write(&self.path)) {
-            None => {}
-            Some(Ok(())) => *copied = Some(current),
-            Some(Err(error)) => {
-                warn!(directory = %self.path.display(), %error, "the manifest of a key index cannot be copied now");
-                if !is_planted("index-outdated-copy-kept") {
-                    self.remove_copy();
-                }
-                *copied = None;
-            }
-        }
-        Ok(number)
-    }
-
-    /// If this fails or a crash undoes it, the snapshot file still makes a start refuse the copy of an earlier checkpoint.
-    fn remove_copy(&self) {
-        let _ = fs::remove_file(self.path.join(COPY));
-    }
-
-    /// Reads the current manifest and its header from disk. There is nothing to copy before the first checkpoint.
-    fn read_for_copy(&self) -> io::Result<(Copied, Option<ManifestCopy>)> {
-        let _unchanged = self.tree.lock_manifest();
-        let current = self.current_tables();
-        let Some(header) = self.read(&[tag::HEADER])? else { return Ok((current, None)) };
-        let manifest = Manifest::read(&self.path)?;
-        if manifest.number != current.number {
-            return Err(io::Error::other("the last change of the manifest has failed"));
-        }
-        Ok((current, Some(ManifestCopy { manifest, header: header.to_vec() })))
-    }
-
-    /// Returns false if the manifest on disk or its copy is missing or damaged. The next checkpoint replaces both.
-    pub(crate) fn has_intact_manifest(&self) -> bool {
-        let Some(_exclusive) = self.writing.try_write() else { return true };
-        let copy_error = self.copied.lock().as_ref().and_then(|_| ManifestCopy::read(&self.path).err());
-        Manifest::read(&self.path).err().iter().chain(&copy_error).all(is_transient)
     }
 }

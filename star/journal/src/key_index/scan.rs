@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, io, sync::Arc};
 use compact_str::CompactString;
 use lsm_tree::KvPair;
 use parking_lot::Mutex;
-use star_core::{Key, store::ValueFault};
+use star_core::store::ValueFault;
 
 use super::{IndexTree, Record, cursor::Cursor, malformed, tag};
 
@@ -73,7 +73,7 @@ fn object_bytes(key: &str, record: &Record) -> usize {
     64 + key.len() + record.as_bytes().len()
 }
 
-fn decode_object(entry: io::Result<KvPair>) -> io::Result<(CompactString, Record)> {
+pub(super) fn decode_object(entry: io::Result<KvPair>) -> io::Result<(CompactString, Record)> {
     let (key, value) = entry?;
     Ok((CompactString::from_utf8(&key[1..]).map_err(|_| malformed("a key"))?, Record::decode(&value)?))
 }
@@ -148,45 +148,4 @@ impl<'a> Recorder<'a> {
         self.cursor = None;
         Ok(false)
     }
-}
-
-impl IndexTree {
-    pub(super) fn objects(
-        &self,
-        start: &[u8],
-        end: &[u8],
-    ) -> impl Iterator<Item = io::Result<(CompactString, Record)>> + use<> {
-        self.entries(tag::OBJECT, start, Some(end)).map(decode_object)
-    }
-
-    /// Reads up to `count` objects from the start of a range, perhaps without [`RemovedKeys`]. This waits for the disk.
-    pub fn read_interval(&self, range: &KeyRange, count: usize) -> Result<Interval, ValueFault> {
-        let objects = Cursor::new(self, tag::OBJECT, &range.start, &range.end, None).map(decode_object);
-        let objects = objects.take(count).collect::<io::Result<Vec<_>>>();
-        let objects = objects.map_err(|error| self.fault(&error))?;
-        let last = objects.last().filter(|_| objects.len() == count);
-        let end = last.map_or_else(|| range.end.clone(), |(key, _)| KeyRange::successor(key));
-        Ok(Interval { range: KeyRange { start: range.start.clone(), end }, objects })
-    }
-
-    /// Returns up to `count` objects that expire by `now_ms`, in order of their times, with the position after the last one.
-    pub(super) fn due(&self, position: &[u8], now_ms: u64, count: usize) -> Result<Due, ValueFault> {
-        let mut due = Due { position: position.to_vec(), objects: Vec::new() };
-        for entry in Cursor::new(self, tag::DEADLINE, position, &(now_ms + 1).to_be_bytes(), None).take(count) {
-            let (key, _) = entry.map_err(|error| self.fault(&error))?;
-            due.position = [&key[1..], &[0]].concat();
-            let name = key.get(9..).and_then(|name| str::from_utf8(name).ok());
-            let name = name.ok_or_else(|| self.fault(&malformed("a key")))?;
-            match self.get(name) {
-                Err(ValueFault::Damaged) => {}
-                found => due.objects.extend(found?.map(|record| (Key::new(name), record))),
-            }
-        }
-        Ok(due)
-    }
-}
-
-pub(super) struct Due {
-    pub(super) position: Vec<u8>,
-    pub(super) objects: Vec<(Key, Record)>,
 }

@@ -54,9 +54,9 @@ pub(super) struct Schedule {
     /// By the id of the run that they empty.
     passes: BTreeMap<u64, Pass>,
     /// The operator's last request, the last one whose compaction has begun, and the last one that is fulfilled.
-    requested: u64,
+    pub(super) requested: u64,
     begun: u64,
-    finished: u64,
+    pub(super) finished: u64,
     /// Why the last step has failed.
     pub(super) failure: Option<Failure>,
     /// When to try again to copy the manifest, unless a step changes it.
@@ -138,87 +138,76 @@ impl Schedule {
     }
 }
 
-impl IndexTree {
-    /// Returns the least effort at which a full compaction is due.
-    fn due_at(&self, version: &Version) -> Option<Effort> {
-        let obsolete = Obsolete::of(version, &self.totals.lock());
-        let entries = count_entries(version);
-        if obsolete.bytes == 0 && obsolete.tombstones == 0 {
-            None
-        } else if obsolete.bytes * OBSOLETE_DIVISOR >= version.bytes() {
-            Some(Effort::Necessary)
-        } else if obsolete.bytes * SPARE_OBSOLETE_DIVISOR >= version.bytes()
-            || obsolete.tombstones * SPARE_TOMBSTONE_DIVISOR >= entries
-            || obsolete.tombstones > 0 && self.skipped_entries.load(Relaxed) * SPARE_SKIPPED_DIVISOR >= entries
-        {
-            Some(Effort::Spare)
-        } else {
-            Some(Effort::Utmost)
+/// Returns the least effort at which a full compaction is due.
+fn due_at(index: &IndexTree, version: &Version) -> Option<Effort> {
+    let obsolete = Obsolete::of(version, &index.totals.lock());
+    let entries = count_entries(version);
+    if obsolete.bytes == 0 && obsolete.tombstones == 0 {
+        None
+    } else if obsolete.bytes * OBSOLETE_DIVISOR >= version.bytes() {
+        Some(Effort::Necessary)
+    } else if obsolete.bytes * SPARE_OBSOLETE_DIVISOR >= version.bytes()
+        || obsolete.tombstones * SPARE_TOMBSTONE_DIVISOR >= entries
+        || obsolete.tombstones > 0 && index.skipped_entries.load(Relaxed) * SPARE_SKIPPED_DIVISOR >= entries
+    {
+        Some(Effort::Spare)
+    } else {
+        Some(Effort::Utmost)
+    }
+}
+
+/// Begins the passes that are due. Returns the one that takes the next step, with the id of its run.
+pub(super) fn next_pass(index: &IndexTree, effort: Effort, now: Time) -> Option<(u64, Pass)> {
+    let mut schedule = index.schedule.lock();
+    // Read after the request, so that it has every flush from before that.
+    let version = index.tree.current_version();
+    let is_requested = schedule.begun != schedule.requested;
+    schedule.begun = schedule.requested;
+    if let [newest, _, ..] = &version.runs[..] {
+        let due_at = due_at(index, &version).filter(|due_at| *due_at <= effort && !schedule.has_full_pass());
+        if is_requested || due_at.is_some() {
+            let is_optional = !is_requested && due_at == Some(Effort::Spare);
+            schedule.passes.insert(newest.id, Pass { is_full: true, is_optional });
+            index.skipped_entries.store(0, Relaxed);
         }
     }
-
-    /// Begins the passes that are due. Returns the one that takes the next step, with the id of its run.
-    pub(super) fn next_pass(&self, effort: Effort, now: Time) -> Option<(u64, Pass)> {
-        let mut schedule = self.schedule.lock();
-        // Read after the request, so that it has every flush from before that.
-        let version = self.tree.current_version();
-        let is_requested = schedule.begun != schedule.requested;
-        schedule.begun = schedule.requested;
-        if let [newest, _, ..] = &version.runs[..] {
-            let due_at = self.due_at(&version).filter(|due_at| *due_at <= effort && !schedule.has_full_pass());
-            if is_requested || due_at.is_some() {
-                let is_optional = !is_requested && due_at == Some(Effort::Spare);
-                schedule.passes.insert(newest.id, Pass { is_full: true, is_optional });
-                self.skipped_entries.store(0, Relaxed);
-            }
-        }
-        if let Some(run) = schedule.similar_runs(&version.runs) {
-            schedule.passes.insert(run, Pass { is_full: false, is_optional: false });
-        }
-        schedule.finish_request();
-        let must_wait = |failure: &Failure| now < failure.retry_at && failure.seqno == version.seqno();
-        if !is_requested && schedule.failure.as_ref().is_some_and(must_wait) {
-            return None;
-        }
-        // A run that is being emptied receives nothing. Small runs go first, so that a long pass lets none pile up.
-        let pairs = version.runs.windows(2).filter(|pair| !schedule.passes.contains_key(&pair[1].id));
-        let ready = pairs.filter_map(|pair| Some((pair, *schedule.passes.get(&pair[0].id)?)));
-        ready.min_by_key(|(pair, _)| pair[1].bytes()).map(|(pair, pass)| (pair[0].id, pass))
+    if let Some(run) = schedule.similar_runs(&version.runs) {
+        schedule.passes.insert(run, Pass { is_full: false, is_optional: false });
     }
-
-    /// Records a successful step, before which the runs had these ids.
-    pub(super) fn after_step(&self, before: &[u64]) {
-        let mut schedule = self.schedule.lock();
-        schedule.advance(before, &self.tree.current_version());
-        schedule.finish_request();
-        schedule.failure = None;
+    schedule.finish_request();
+    let must_wait = |failure: &Failure| now < failure.retry_at && failure.seqno == version.seqno();
+    if !is_requested && schedule.failure.as_ref().is_some_and(must_wait) {
+        return None;
     }
+    // A run that is being emptied receives nothing. Small runs go first, so that a long pass lets none pile up.
+    let pairs = version.runs.windows(2).filter(|pair| !schedule.passes.contains_key(&pair[1].id));
+    let ready = pairs.filter_map(|pair| Some((pair, *schedule.passes.get(&pair[0].id)?)));
+    ready.min_by_key(|(pair, _)| pair[1].bytes()).map(|(pair, pass)| (pair[0].id, pass))
+}
 
-    /// Asks for a full compaction of all flushes so far. Returns whether the one with this number has ended.
-    pub fn request_compaction(&self, number: u64) -> bool {
-        let mut schedule = self.schedule.lock();
-        schedule.requested = number;
-        schedule.finished == number
+/// Records a successful step, before which the runs had these ids.
+pub(super) fn after_step(index: &IndexTree, before: &[u64]) {
+    let mut schedule = index.schedule.lock();
+    schedule.advance(before, &index.tree.current_version());
+    schedule.finish_request();
+    schedule.failure = None;
+}
+
+/// Implements [`IndexTree::report_compaction`].
+pub(super) fn report_compaction(index: &IndexTree, status: &mut IndexCompactionStatus) {
+    let version = index.tree.current_version();
+    status.reclaimable_bytes += Obsolete::of(&version, &index.totals.lock()).bytes;
+    status.processed_entries += index.compacted_entries.load(Relaxed);
+    if index.damaged_since().is_some() {
+        return;
     }
-
-    /// Adds the state of its compaction to a server's.
-    pub fn report_compaction(&self, status: &mut IndexCompactionStatus) {
-        let version = self.tree.current_version();
-        status.reclaimable_bytes += Obsolete::of(&version, &self.totals.lock()).bytes;
-        status.processed_entries += self.compacted_entries.load(Relaxed);
-        if self.damaged_since().is_some() {
-            return;
-        }
-        let schedule = self.schedule.lock();
-        let is_full_pass = |run: &Run| schedule.passes.get(&run.id).is_some_and(|pass| pass.is_full);
-        if let Some([newer, older, below @ ..]) =
-            version.runs.iter().position(is_full_pass).map(|at| &version.runs[at..])
-        {
-            let unmerged = &older.tables[older.position(first_key(&newer.tables[0]))..];
-            status.remaining_bytes += newer.bytes() + bytes_of(unmerged) + below.iter().map(Run::bytes).sum::<u64>();
-        }
-        if let Some(failure) = &schedule.failure {
-            status.error.clone_from(&failure.cause);
-        }
+    let schedule = index.schedule.lock();
+    let is_full_pass = |run: &Run| schedule.passes.get(&run.id).is_some_and(|pass| pass.is_full);
+    if let Some([newer, older, below @ ..]) = version.runs.iter().position(is_full_pass).map(|at| &version.runs[at..]) {
+        let unmerged = &older.tables[older.position(first_key(&newer.tables[0]))..];
+        status.remaining_bytes += newer.bytes() + bytes_of(unmerged) + below.iter().map(Run::bytes).sum::<u64>();
+    }
+    if let Some(failure) = &schedule.failure {
+        status.error.clone_from(&failure.cause);
     }
 }

@@ -157,70 +157,74 @@ fn scan(tables: &[Table]) -> impl Iterator<Item = lsm_tree::Result<InternalValue
     })
 }
 
-impl IndexTree {
-    /// Takes one step that brings the run with this id closer to being empty. It plans for half of `free_bytes`.
-    pub(super) fn push_down(&self, run: u64, free_bytes: u64, claim_space: ClaimSpace<'_>) -> Result<(), StepError> {
-        let _writing = self.writing.read();
-        let version = self.tree.current_version();
-        let Some([newer, older, below @ ..]) =
-            version.runs.iter().position(|found| found.id == run).map(|position| &version.runs[position..])
-        else {
-            return Ok(());
-        };
-        let table_bytes = self.tree.table_bytes(version.bytes());
-        let bytes_max = (TABLES_MAX * table_bytes).min(free_bytes / 2);
-        let step = Step::plan(newer, older, below.is_empty(), table_bytes, bytes_max).map_err(StepError::Read)?;
-        let added = if step.action == Action::Move {
-            step.newer.clone()
-        } else {
-            // Tables of equal size leave no tiny last one.
-            let bytes = bytes_of(step.newer.iter().chain(&step.older)).max(1);
-            let even_bytes = (bytes / bytes.div_ceil(table_bytes) * 17 / 16).max(table_bytes / 2);
-            let is_bottom = below.is_empty() || is_planted("index-tombstones-dropped-early");
-            let drops_tombstones = step.action == Action::Merge && is_bottom;
-            self.rewrite(&step, drops_tombstones, TableWriter::new(&self.tree, 0, even_bytes, claim_space))?
-        };
-        #[cfg(test)]
-        super::test_hooks::count_step(step.action);
-        // A step that writes no table may fit although this fails. The manifest's own writes decide.
-        let _ = claim_space();
-        let target = if step.action == Action::Split { newer.id } else { older.id };
-        let removed: Set<u64> = step.newer.iter().chain(&step.older).map(Table::id).collect();
-        self.tree
-            .commit(|runs| {
-                runs.iter_mut().for_each(|run| run.tables.retain(|table| !removed.contains(&table.id())));
-                let target = runs.iter_mut().find(|run| run.id == target).expect("only this thread removes runs");
-                target.tables.extend(added);
-                target.tables.sort_by(|one, other| first_key(one).cmp(first_key(other)));
-            })
-            .map_err(StepError::Write)
-    }
+/// Takes one step that brings the run with this id closer to being empty. It plans for half of `free_bytes`.
+pub(super) fn push_down(
+    index: &IndexTree,
+    run: u64,
+    free_bytes: u64,
+    claim_space: ClaimSpace<'_>,
+) -> Result<(), StepError> {
+    let _writing = index.writing.read();
+    let version = index.tree.current_version();
+    let Some([newer, older, below @ ..]) =
+        version.runs.iter().position(|found| found.id == run).map(|position| &version.runs[position..])
+    else {
+        return Ok(());
+    };
+    let table_bytes = index.tree.table_bytes(version.bytes());
+    let bytes_max = (TABLES_MAX * table_bytes).min(free_bytes / 2);
+    let step = Step::plan(newer, older, below.is_empty(), table_bytes, bytes_max).map_err(StepError::Read)?;
+    let added = if step.action == Action::Move {
+        step.newer.clone()
+    } else {
+        // Tables of equal size leave no tiny last one.
+        let bytes = bytes_of(step.newer.iter().chain(&step.older)).max(1);
+        let even_bytes = (bytes / bytes.div_ceil(table_bytes) * 17 / 16).max(table_bytes / 2);
+        let is_bottom = below.is_empty() || is_planted("index-tombstones-dropped-early");
+        let drops_tombstones = step.action == Action::Merge && is_bottom;
+        rewrite(index, &step, drops_tombstones, TableWriter::new(&index.tree, 0, even_bytes, claim_space))?
+    };
+    #[cfg(test)]
+    super::test_hooks::count_step(step.action);
+    // A step that writes no table may fit although this fails. The manifest's own writes decide.
+    let _ = claim_space();
+    let target = if step.action == Action::Split { newer.id } else { older.id };
+    let removed: Set<u64> = step.newer.iter().chain(&step.older).map(Table::id).collect();
+    index
+        .tree
+        .commit(|runs| {
+            runs.iter_mut().for_each(|run| run.tables.retain(|table| !removed.contains(&table.id())));
+            let target = runs.iter_mut().find(|run| run.id == target).expect("only this thread removes runs");
+            target.tables.extend(added);
+            target.tables.sort_by(|one, other| first_key(one).cmp(first_key(other)));
+        })
+        .map_err(StepError::Write)
+}
 
-    /// Writes the newest entry of each key of a step.
-    fn rewrite(
-        &self,
-        step: &Step,
-        drops_tombstones: bool,
-        mut writer: TableWriter<'_>,
-    ) -> Result<Vec<Table>, StepError> {
-        let mut boundaries = step.boundaries.iter().peekable();
-        let mut previous = None;
-        for entry in Merger::new(vec![scan(&step.newer), scan(&step.older)]) {
-            if self.is_closed.load(Relaxed) {
-                return Err(StepError::Write(io::Error::other("the index is closed")));
-            }
-            let entry = entry.map_err(|error| StepError::Read(into_io(error)))?;
-            let key = &entry.key.user_key;
-            self.compacted_entries.fetch_add(1, Relaxed);
-            let is_replaced = previous.replace(key.clone()).as_ref() == Some(key);
-            if is_replaced || drops_tombstones && entry.is_tombstone() {
-                continue;
-            }
-            while boundaries.next_if(|boundary| *boundary < key).is_some() {
-                writer.end_table().map_err(StepError::Write)?;
-            }
-            writer.write(entry).map_err(StepError::Write)?;
+/// Writes the newest entry of each key of a step.
+fn rewrite(
+    index: &IndexTree,
+    step: &Step,
+    drops_tombstones: bool,
+    mut writer: TableWriter<'_>,
+) -> Result<Vec<Table>, StepError> {
+    let mut boundaries = step.boundaries.iter().peekable();
+    let mut previous = None;
+    for entry in Merger::new(vec![scan(&step.newer), scan(&step.older)]) {
+        if index.is_closed.load(Relaxed) {
+            return Err(StepError::Write(io::Error::other("the index is closed")));
         }
-        writer.finish().map_err(StepError::Write)
+        let entry = entry.map_err(|error| StepError::Read(into_io(error)))?;
+        let key = &entry.key.user_key;
+        index.compacted_entries.fetch_add(1, Relaxed);
+        let is_replaced = previous.replace(key.clone()).as_ref() == Some(key);
+        if is_replaced || drops_tombstones && entry.is_tombstone() {
+            continue;
+        }
+        while boundaries.next_if(|boundary| *boundary < key).is_some() {
+            writer.end_table().map_err(StepError::Write)?;
+        }
+        writer.write(entry).map_err(StepError::Write)?;
     }
+    writer.finish().map_err(StepError::Write)
 }

@@ -82,7 +82,7 @@ impl Model {
     /// Takes a step on a disk of this size. Returns false if there is none to take, or if it fails.
     fn step(&self, effort: Effort, disk_bytes: u64) -> bool {
         let claim = || if self.file_bytes() > disk_bytes { Err(io::Error::other("no space")) } else { Ok(()) };
-        self.index.compact(effort, &|| disk_bytes.saturating_sub(self.file_bytes()), &claim).is_some()
+        compact(&self.index, effort, &|| disk_bytes.saturating_sub(self.file_bytes()), &claim).is_some()
     }
 
     fn settle(&self, effort: Effort, free_bytes: u64) {
@@ -238,7 +238,7 @@ fn a_failed_write_is_no_damage_and_leaves_no_file() {
     let before = model.file_bytes();
     let calls = Cell::new(0);
     let fail_soon = || if calls.replace(calls.get() + 1) < 5 { Ok(()) } else { Err(rustix::io::Errno::IO.into()) };
-    assert!(model.index.compact(Effort::Necessary, &|| u64::MAX, &fail_soon).is_none());
+    assert!(compact(&model.index, Effort::Necessary, &|| u64::MAX, &fail_soon).is_none());
     assert!(model.index.damaged_since().is_none() && !model.status().error.is_empty());
     assert_eq!(model.file_bytes(), before);
 

@@ -10,11 +10,13 @@ use crate::{
     Body,
     journal::Access,
     key_index::{
-        Flush, IndexChange, Record,
+        Flush, IndexChange, IndexTree, Record, compactor,
         files::TABLES,
         link_copy,
         recovery::{Pointer, may_open_later, open_tree},
         schedule::Effort,
+        step::push_down,
+        tag,
     },
 };
 
@@ -53,12 +55,12 @@ fn version_without_manifest(index: &IndexTree) -> io::Result<u64> {
 fn merge_without_copy(index: &IndexTree) {
     loop {
         let [newest, _, ..] = &index.tree.current_version().runs[..] else { return };
-        index.push_down(newest.id, u64::MAX, &|| Ok(())).unwrap();
+        push_down(index, newest.id, u64::MAX, &|| Ok(())).unwrap();
     }
 }
 
 fn compact(index: &IndexTree) {
-    while index.compact(Effort::Necessary, &|| u64::MAX, &|| Ok(())).is_some() {}
+    while compactor::compact(index, Effort::Necessary, &|| u64::MAX, &|| Ok(())).is_some() {}
 }
 
 fn count_tables(index: &IndexTree) -> usize {
@@ -100,7 +102,7 @@ fn a_copy_that_cannot_be_replaced_is_removed_until_it_can() {
     assert!(version_without_manifest(&index).is_err());
     assert!(index.has_intact_manifest());
     fs::remove_dir(directory.path().join(UNFINISHED)).unwrap();
-    assert!(index.compact(Effort::Necessary, &|| 0, &|| Err(io::ErrorKind::StorageFull.into())).is_none());
+    assert!(compactor::compact(&index, Effort::Necessary, &|| 0, &|| Err(io::ErrorKind::StorageFull.into())).is_none());
     assert_eq!(version_without_manifest(&index).unwrap(), 2);
 }
 
@@ -182,7 +184,7 @@ fn a_step_that_ends_while_the_journal_closes_replaces_the_copy() {
         Ok(())
     };
     index.request_compaction(1);
-    assert!(index.compact(Effort::Necessary, &|| u64::MAX, &close_after_last_entry).is_some());
+    assert!(compactor::compact(&index, Effort::Necessary, &|| u64::MAX, &close_after_last_entry).is_some());
     assert!(index.is_closed.load(Relaxed));
     assert_eq!(count_tables(&index), 1);
     assert_eq!(version_without_manifest(&index).unwrap(), 2);
