@@ -20,9 +20,6 @@ use crate::{
 /// Records that begin in the same span of this size may share a write. A longer write would delay the ack of its first record.
 const GROUP_BYTES: u32 = 2 << 20;
 
-/// In memory, a file's first record and one in each span of this size go to the I/O thread, so that the log's thread checks the free space.
-const HANDOFF_BYTES: u64 = 16 << 20;
-
 /// Compaction pads only values of this size. Padding counts as garbage, and much of it would cause the next compaction.
 const REWRITE_PADDED_BYTES_MIN: usize = 256 << 10;
 
@@ -81,7 +78,7 @@ impl LentRecord {
     }
 
     /// Returns the offsets that it takes in its file, including the padding.
-    fn extent(&self) -> Range<u64> {
+    pub(super) fn extent(&self) -> Range<u64> {
         let start = u64::from(self.spot.at);
         let block = if self.is_padded { BLOCK as u64 } else { 1 };
         start / block * block..(start + self.unpadded_bytes() as u64).next_multiple_of(block)
@@ -118,71 +115,42 @@ impl LentRecord {
     }
 }
 
-impl ValueLog {
-    /// Reserves the next location for a key and its value. `is_logged`: a batch of the log will wait for the record.
-    pub fn lend(&self, cursor: &mut Cursor, key: &[u8], value: Bytes, is_logged: bool) -> LentRecord {
-        LentRecord::reserve(&self.journal_disk(), cursor, (key, value), None, is_logged)
-    }
-
-    /// Writes a record on the calling thread if the files are in memory, where its bytes are still in the cache and a handoff costs more.
-    /// All earlier records must be written. Returns false if the I/O thread must write it.
-    pub(crate) fn write_at_once(&self, record: &LentRecord) -> bool {
-        let Range { start, end } = record.extent();
-        let is_written = self.is_in_memory.load(Relaxed)
-            && record.is_logged
-            && start > 0
-            && start / HANDOFF_BYTES == end / HANDOFF_BYTES
-            && !self.journal_disk().writing.is_locked()
-            && self.has_spare_space()
-            && self.write_lent(&[record]).is_ok();
-        if is_written {
-            self.state.lock().written_at_once = Some(record.spot);
-        }
-        is_written
-    }
-
-    /// Returns whether this record was the last to be [written at once](Self::write_at_once). Files in memory need no sync.
-    pub(crate) fn was_written_at_once(&self, spot: Spot) -> bool {
-        self.state.lock().written_at_once == Some(spot)
-    }
-
-    /// Writes one [group](LentRecord::is_grouped_with) of records. After a full disk the call can be repeated.
-    pub(crate) fn write_lent(&self, records: &[&LentRecord]) -> io::Result<()> {
-        let (Some(first), Some(last)) = (records.first(), records.last()) else { return Ok(()) };
-        let ends = records.iter().map(|record| {
-            let checksums = record.checksums();
-            (record.is_padded.then(|| record.edges(&checksums)), checksums)
-        });
-        let ends: Vec<_> = ends.collect();
-        let slices = || {
-            let parts =
-                records.iter().zip(&ends).flat_map(|(LentRecord { key, value, .. }, (edges, checksums))| match edges {
-                    Some(Edges { buffer, head, tail, middle }) => {
-                        [&buffer[head.clone()], &value[middle.clone()], &buffer[tail.clone()]]
-                    }
-                    None => [&key[..], &value[..], &checksums[..]],
-                });
-            parts.filter(|part| !part.is_empty()).map(IoSlice::new).collect::<Vec<_>>()
-        };
-        let number = first.spot.file;
-        let at = first.extent().start;
-        self.extend(number, last.extent().end, |disk, file| {
-            if first.is_padded && disk.is_direct.load(Relaxed) {
-                let directory = disk.directory()?;
-                let direct = directory.fs.open(&directory.path_of(Name::Values(number)), Mode::WriteDirect);
-                match direct.map(|direct| direct.write_all_vectored_at(&mut slices(), at)) {
-                    // Some file systems refuse `O_DIRECT` at the open, and others at the write.
-                    Err(error) | Ok(Err(error)) if error.kind() == io::ErrorKind::InvalidInput => {
-                        disk.is_direct.store(false, Relaxed);
-                    }
-                    Ok(written) => return written,
-                    // The open descriptor still works, for example when no other is free.
-                    Err(_) => {}
+/// Implements [`ValueLog::write_lent`].
+pub(super) fn write_lent(files: &ValueLog, records: &[&LentRecord]) -> io::Result<()> {
+    let (Some(first), Some(last)) = (records.first(), records.last()) else { return Ok(()) };
+    let ends = records.iter().map(|record| {
+        let checksums = record.checksums();
+        (record.is_padded.then(|| record.edges(&checksums)), checksums)
+    });
+    let ends: Vec<_> = ends.collect();
+    let slices = || {
+        let parts =
+            records.iter().zip(&ends).flat_map(|(LentRecord { key, value, .. }, (edges, checksums))| match edges {
+                Some(Edges { buffer, head, tail, middle }) => {
+                    [&buffer[head.clone()], &value[middle.clone()], &buffer[tail.clone()]]
                 }
+                None => [&key[..], &value[..], &checksums[..]],
+            });
+        parts.filter(|part| !part.is_empty()).map(IoSlice::new).collect::<Vec<_>>()
+    };
+    let number = first.spot.file;
+    let at = first.extent().start;
+    files.extend(number, last.extent().end, |disk, file| {
+        if first.is_padded && disk.is_direct.load(Relaxed) {
+            let directory = disk.directory()?;
+            let direct = directory.fs.open(&directory.path_of(Name::Values(number)), Mode::WriteDirect);
+            match direct.map(|direct| direct.write_all_vectored_at(&mut slices(), at)) {
+                // Some file systems refuse `O_DIRECT` at the open, and others at the write.
+                Err(error) | Ok(Err(error)) if error.kind() == io::ErrorKind::InvalidInput => {
+                    disk.is_direct.store(false, Relaxed);
+                }
+                Ok(written) => return written,
+                // The open descriptor still works, for example when no other is free.
+                Err(_) => {}
             }
-            file.write_all_vectored_at(&mut slices(), at)
-        })
-    }
+        }
+        file.write_all_vectored_at(&mut slices(), at)
+    })
 }
 
 #[cfg(test)]

@@ -5,7 +5,6 @@
 
 use std::{ops::Range, sync::Arc};
 
-use star_core::store::ValueFault;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::ValueLog;
@@ -35,7 +34,7 @@ impl ValueRange {
 }
 
 /// Returns the checksums of consecutive blocks, the first of which has the number `first`.
-fn checksums_of(blocks: &[u8], digest: u64, first: usize) -> impl Iterator<Item = u64> {
+pub(super) fn checksums_of(blocks: &[u8], digest: u64, first: usize) -> impl Iterator<Item = u64> {
     blocks
         .chunks(BLOCK_BYTES)
         .zip(first as u64..)
@@ -53,38 +52,23 @@ pub(super) fn block_checksums(value: &[u8], digest: u64) -> Vec<u8> {
     checksums_of(value, digest, 0).take(count).flat_map(u64::to_le_bytes).collect()
 }
 
-impl ValueLog {
-    /// Performs a read, of its range if it has one.
-    pub(crate) fn perform(&self, read: &mut ValueRead) -> Result<Vec<u8>, ValueFault> {
-        if let (Some(bytes), Some(range)) = (self.read_blocks(read), &mut read.range) {
-            range.digests.get_or_insert_default();
-            return Ok(bytes);
-        }
-        // This also decides whether a wrong block is damage.
-        let value = self.read(&read.key, read.version, read.encoding, read.stored)?;
-        let Some(range) = &mut read.range else { return Ok(value) };
-        range.digests = Some(checksums_of(&value, read.stored.digest, 0).collect());
-        Ok(value[range.offsets.clone()].to_vec())
-    }
-
-    /// Returns the range of a read, if the checksums of its blocks match.
-    fn read_blocks(&self, ValueRead { key, stored, range, .. }: &ValueRead) -> Option<Vec<u8>> {
-        let ValueRange { offsets, digests } = range.as_ref()?;
-        let file = self.reader(stored.spot.file).ok()?;
-        let read = |at: u64, length: usize| {
-            let mut bytes = vec![0; length];
-            file.read_exact_at(&mut bytes, at).ok().map(|()| bytes)
-        };
-        let blocks = offsets.start / BLOCK_BYTES..offsets.end.div_ceil(BLOCK_BYTES);
-        let expected = if let Some(known) = digests.as_ref().filter(|digests| !digests.is_empty()) {
-            known.get(blocks.clone())?.to_vec()
-        } else {
-            let bytes =
-                read(stored.end(key.len()) + (blocks.start * CHECKSUM_BYTES) as u64, blocks.len() * CHECKSUM_BYTES)?;
-            bytes.as_chunks().0.iter().copied().map(u64::from_le_bytes).collect()
-        };
-        let bytes = read(u64::from(stored.spot.at) + (key.len() + offsets.start) as u64, offsets.len())?;
-        let is_intact = checksums_of(&bytes, stored.digest, blocks.start).eq(expected);
-        (is_intact || star_core::planted::is_planted("unchecked-value-range")).then_some(bytes)
-    }
+/// Returns the range of a read, if the checksums of its blocks match.
+pub(super) fn read_blocks(files: &ValueLog, ValueRead { key, stored, range, .. }: &ValueRead) -> Option<Vec<u8>> {
+    let ValueRange { offsets, digests } = range.as_ref()?;
+    let file = files.reader(stored.spot.file).ok()?;
+    let read = |at: u64, length: usize| {
+        let mut bytes = vec![0; length];
+        file.read_exact_at(&mut bytes, at).ok().map(|()| bytes)
+    };
+    let blocks = offsets.start / BLOCK_BYTES..offsets.end.div_ceil(BLOCK_BYTES);
+    let expected = if let Some(known) = digests.as_ref().filter(|digests| !digests.is_empty()) {
+        known.get(blocks.clone())?.to_vec()
+    } else {
+        let bytes =
+            read(stored.end(key.len()) + (blocks.start * CHECKSUM_BYTES) as u64, blocks.len() * CHECKSUM_BYTES)?;
+        bytes.as_chunks().0.iter().copied().map(u64::from_le_bytes).collect()
+    };
+    let bytes = read(u64::from(stored.spot.at) + (key.len() + offsets.start) as u64, offsets.len())?;
+    let is_intact = checksums_of(&bytes, stored.digest, blocks.start).eq(expected);
+    (is_intact || star_core::planted::is_planted("unchecked-value-range")).then_some(bytes)
 }

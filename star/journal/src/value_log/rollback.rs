@@ -65,7 +65,7 @@ impl FileHold {
 #[derive(Debug, Default)]
 pub(super) struct DiskGeneration {
     /// The generation that this start continues, if there is a readable one.
-    base: Option<Generation>,
+    pub(super) base: Option<Generation>,
     /// Whether its files may belong to a newer journal, although nothing shows that.
     is_unproven: bool,
     /// Once both files name this start: the batch in the directory's file, and the one that is durable there.
@@ -147,88 +147,46 @@ fn write_progress(directory: &Directory, name: Name, progress: Progress) -> io::
     Ok(file)
 }
 
-impl ValueLog {
-    fn data_disks(&self) -> impl Iterator<Item = Arc<Disk>> {
-        self.disks().into_iter().filter(|disk| !disk.is_journal() && disk.is_open())
-    }
+pub(super) fn record_batch(disk: &Disk, progress: Progress) -> io::Result<Option<Arc<dyn File>>> {
+    let mut generation = disk.generation.lock();
+    let is_due = |(written, synced): &&mut (u64, u64)| *written <= progress.batch && *synced < progress.batch;
+    let Some((written, _)) = generation.batches.as_mut().filter(is_due) else { return Ok(None) };
+    let file = write_progress(&*disk.directory()?, generation_name(&disk.path), progress)?;
+    *written = progress.batch;
+    Ok(Some(file))
+}
 
-    fn progress(&self) -> Progress {
-        let last_file = self.state.lock().files.last();
-        Progress { batch: self.durable_batch.load(Relaxed), last_file, is_pending: false }
+/// Adds this start to a generation: first in the journal, so that a crash never makes the journal look older.
+pub(super) fn record_start(files: &ValueLog, disk: &Disk, progress: Progress, is_confirmed: bool) -> io::Result<()> {
+    let mut state = disk.generation.lock();
+    if state.batches.is_some() || !is_confirmed && (state.is_unproven || files.is_rolled_back.load(Relaxed)) {
+        return Ok(());
     }
+    let name = generation_name(&disk.path);
+    let directory = disk.directory()?;
+    // An attempt that has failed may still have replaced the file.
+    let current = Found::read(&directory, name)?;
+    let unused = || Generation::unused(files.last_incarnation.load(Relaxed));
+    let mut next = current.intact().or(state.base.as_ref()).cloned().unwrap_or_else(unused).next(progress.batch);
+    next.progress = Some(Progress { is_pending: true, ..next.progress.unwrap_or_default() });
+    next.write(&files.directory, name)?;
+    next.progress = Some(progress);
+    next.write(&directory, name)?;
+    write_progress(&files.directory, name, progress)?;
+    state.batches = Some((progress.batch, progress.batch));
+    Ok(())
+}
 
-    /// Records durably that the journal is an older copy. It takes the generations of its directories, which stay unchanged.
-    pub(crate) fn record_rollback(&self, rollback: Rollback) -> io::Result<()> {
-        self.is_rolled_back.store(true, Relaxed);
-        for disk in self.data_disks() {
-            let Some(mut generation) = disk.generation.lock().base.clone() else { continue };
-            generation.rollback = Some(rollback);
-            generation.write(&self.directory, generation_name(&disk.path))?;
-        }
-        Ok(())
+/// Makes a batch durable in a directory's generation, and then records in the journal that it is.
+pub(super) fn sync_batch(files: &ValueLog, disk: &Disk, progress: Progress) -> io::Result<()> {
+    let Some(file) = record_batch(disk, progress)? else { return Ok(()) };
+    file.sync_data()?;
+    let mut generation = disk.generation.lock();
+    if let Some((_, synced)) = generation.batches.as_mut().filter(|(_, synced)| *synced < progress.batch) {
+        write_progress(&files.directory, generation_name(&disk.path), progress)?;
+        *synced = progress.batch;
     }
-
-    /// Sets the last durable batch of the log.
-    pub(crate) fn set_durable_batch(&self, batch: u64) {
-        self.durable_batch.fetch_max(batch, Relaxed);
-    }
-
-    /// Records the last durable batch on the disk of a value file, without a sync. A failure only leaves the record stale.
-    pub(crate) fn record_batch_beside(&self, file: u32) {
-        let _ = Self::record_batch(&self.disk_of(file), self.progress());
-    }
-
-    fn record_batch(disk: &Disk, progress: Progress) -> io::Result<Option<Arc<dyn File>>> {
-        let mut generation = disk.generation.lock();
-        let is_due = |(written, synced): &&mut (u64, u64)| *written <= progress.batch && *synced < progress.batch;
-        let Some((written, _)) = generation.batches.as_mut().filter(is_due) else { return Ok(None) };
-        let file = write_progress(&*disk.directory()?, generation_name(&disk.path), progress)?;
-        *written = progress.batch;
-        Ok(Some(file))
-    }
-
-    /// Brings all generations up to date. `is_confirmed`: no star needs the old files, so this journal may take all directories over.
-    ///
-    /// After an error the generations still match, and the next call tries again.
-    pub(crate) fn advance_generations(&self, is_confirmed: bool) {
-        for disk in self.data_disks() {
-            let progress = self.progress();
-            let _ = self.record_start(&disk, progress, is_confirmed).and_then(|()| self.sync_batch(&disk, progress));
-        }
-    }
-
-    /// Adds this start to a generation: first in the journal, so that a crash never makes the journal look older.
-    fn record_start(&self, disk: &Disk, progress: Progress, is_confirmed: bool) -> io::Result<()> {
-        let mut state = disk.generation.lock();
-        if state.batches.is_some() || !is_confirmed && (state.is_unproven || self.is_rolled_back.load(Relaxed)) {
-            return Ok(());
-        }
-        let name = generation_name(&disk.path);
-        let directory = disk.directory()?;
-        // An attempt that has failed may still have replaced the file.
-        let current = Found::read(&directory, name)?;
-        let unused = || Generation::unused(self.last_incarnation.load(Relaxed));
-        let mut next = current.intact().or(state.base.as_ref()).cloned().unwrap_or_else(unused).next(progress.batch);
-        next.progress = Some(Progress { is_pending: true, ..next.progress.unwrap_or_default() });
-        next.write(&self.directory, name)?;
-        next.progress = Some(progress);
-        next.write(&directory, name)?;
-        write_progress(&self.directory, name, progress)?;
-        state.batches = Some((progress.batch, progress.batch));
-        Ok(())
-    }
-
-    /// Makes a batch durable in a directory's generation, and then records in the journal that it is.
-    fn sync_batch(&self, disk: &Disk, progress: Progress) -> io::Result<()> {
-        let Some(file) = Self::record_batch(disk, progress)? else { return Ok(()) };
-        file.sync_data()?;
-        let mut generation = disk.generation.lock();
-        if let Some((_, synced)) = generation.batches.as_mut().filter(|(_, synced)| *synced < progress.batch) {
-            write_progress(&self.directory, generation_name(&disk.path), progress)?;
-            *synced = progress.batch;
-        }
-        Ok(())
-    }
+    Ok(())
 }
 
 /// Implements [`Journal::check_unlisted_disks`].

@@ -7,10 +7,9 @@ use std::io;
 use aho_corasick::AhoCorasick;
 use star_core::{collections::Map, store::Object};
 
-use super::{Spot, ValueLog};
 use crate::{
     ValueRead,
-    fs::{File, if_found, is_damage},
+    fs::{File, is_damage},
 };
 
 /// An unreadable block hides at most this much of a file.
@@ -69,19 +68,6 @@ impl<'w> Scan<'w> {
                 on_found(read, hit.start() as u32, value);
                 *wanted = None;
             }
-        }
-        Ok(())
-    }
-}
-
-impl ValueLog {
-    /// Searches all files, and sets the location of each value that it finds intact. Fails if a file cannot be opened.
-    pub(crate) fn search(&self, wanted: &mut [ValueRead], is_cancelled: impl Fn() -> bool) -> io::Result<()> {
-        let mut scan = Scan::new(wanted.iter_mut().filter(|read| read.stored.spot.file == 0))?;
-        for (file, length) in self.lengths() {
-            let Some(reader) = if_found(self.reader(file))? else { continue };
-            let bytes = readable_bytes(&*reader, length)?;
-            scan.search(&bytes, &is_cancelled, |read, at, _| read.stored.spot = Spot { file, at })?;
         }
         Ok(())
     }

@@ -4,17 +4,13 @@ use std::sync::{Arc, atomic::Ordering::Relaxed};
 
 use bytes::Bytes;
 
-use super::{Appending, Cursor, Disk, JOURNAL_DISK, LentRecord, Spot, ValueLog, location::FILE_BYTES, ranges};
+use super::{Appending, Cursor, Disk, LentRecord, Spot, ValueLog, ranges};
 
 /// Records stay on one disk for this long, so that a batch of short ones needs few syncs.
 const UNIT_BYTES: usize = 1 << 20;
 
 /// A disk with less free space is used only if it has the most. Other journals may be writing to it.
 const FREE_BYTES_MIN: u64 = 32 << 20;
-
-/// Files grow with the value log, so that it has about this many, until they reach their largest size.
-const FILES_WANTED: u64 = 8192;
-const FILE_BYTES_MAX: u64 = 256 << 20;
 
 /// The append positions of the value log, one for each disk that takes values.
 #[derive(Debug, Default)]
@@ -121,7 +117,7 @@ impl Stripes {
                     return reserved;
                 }
             }
-            let is_assigned = files.assign(self.last_file + 1, &stripe.disk);
+            let is_assigned = assign(files, self.last_file + 1, &stripe.disk);
             stripe.cursor = is_assigned.then(|| Cursor::with_limit(self.last_file, self.file_bytes as u32));
             self.last_file += u32::from(is_assigned);
         }
@@ -151,24 +147,13 @@ impl Stripe {
     }
 }
 
-impl ValueLog {
-    /// Returns the size of new files, which grows with the value log from `bytes_min`.
-    pub(crate) fn file_bytes(&self, bytes_min: u64) -> u64 {
-        (self.bytes() / FILES_WANTED).clamp(bytes_min.min(FILE_BYTES.into()), FILE_BYTES_MAX)
+/// Puts a new file on a disk. Returns false if that no longer takes values.
+fn assign(files: &ValueLog, number: u32, disk: &Disk) -> bool {
+    let mut state = files.state.lock();
+    let takes_values = disk.takes_values.load(Relaxed);
+    if takes_values {
+        state.appending.insert(number, Appending { disk: disk.index, end: 0 });
+        state.written = state.written.max(Spot { file: number + 1, at: 0 });
     }
-
-    /// Puts a new file on a disk. Returns false if that no longer takes values.
-    fn assign(&self, number: u32, disk: &Disk) -> bool {
-        let mut state = self.state.lock();
-        let takes_values = disk.takes_values.load(Relaxed);
-        if takes_values {
-            state.appending.insert(number, Appending { disk: disk.index, end: 0 });
-            state.written = state.written.max(Spot { file: number + 1, at: 0 });
-        }
-        takes_values
-    }
-
-    pub(super) fn journal_disk(&self) -> Arc<Disk> {
-        Arc::clone(&self.state.lock().disks[JOURNAL_DISK])
-    }
+    takes_values
 }
