@@ -7,7 +7,7 @@ use star_core::{
     store::{Commit, GroupAccess, Hint, prelude::*},
 };
 
-use super::{look::Step, *};
+use super::*;
 use crate::{MappedStore, Options};
 
 const KEY: &str = "a-key";

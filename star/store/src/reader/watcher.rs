@@ -1,22 +1,34 @@
 //! The thread that unmaps retired stores, also in a process that makes no further call. It runs while the process has such a mapping.
+//!
+//! A store is retired when its file is removed and its server has ended.
+//! Idle threads keep their reader, and a read takes no lock. So the reader stays valid, and private memory replaces its mappings.
+//! `DESIGN/objstore.md` explains why reads in flight are safe.
 #![allow(
     unsafe_code,
     reason = "a forked child cannot start a thread through the standard library, whose locks may be held"
 )]
 
 use std::{
-    ffi::c_void,
+    io,
     mem::MaybeUninit,
     ptr,
-    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError, Weak,
+        atomic::{Ordering::SeqCst, fence},
+    },
     thread,
     time::Duration,
 };
 
+use star_core::planted::is_planted;
 use tracing::{debug, warn};
 
 use super::{Reader, let_go};
-use crate::{forks::OwnerProcess, pins::Records};
+use crate::{
+    forks::OwnerProcess,
+    header::Header,
+    pins::{self, Records},
+};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -43,12 +55,12 @@ impl Watched {
     /// Unmaps the store if that is due. Returns whether anything of it is still mapped.
     fn poll(&mut self) -> bool {
         let Some(reader) = self.reader.upgrade() else { return self.is_alive() };
-        if !self.is_retired && !reader.is_retired() {
+        if !self.is_retired && !is_retired(&reader) {
             return true;
         }
-        let refused = if self.is_retired { Ok(()) } else { reader.refuse_reads() };
+        let refused = if self.is_retired { Ok(()) } else { refuse_reads(&reader) };
         self.is_retired = refused.is_ok();
-        match refused.and_then(|()| reader.detach()) {
+        match refused.and_then(|()| detach(&reader)) {
             Ok(is_detached) => !is_detached,
             Err(error) => {
                 debug!(%error, "cannot unmap a retired store yet");
@@ -58,24 +70,20 @@ impl Watched {
     }
 }
 
-impl Reader {
-    /// Unmaps the file in the background once its server has retired it, and none of its objects is held.
-    ///
-    /// Reads then fail with [`super::Reason::Moved`]. Forked children do the same.
-    pub fn unmap_when_retired(self: &Arc<Self>) {
-        // This registers the fork handlers.
-        OwnerProcess::current();
-        let records = self.holder.as_ref().map_or_else(Weak::new, |holder| holder.weak_records());
-        let Watcher(mut state) = Watcher::lock();
-        state.readers.retain(Watched::is_alive);
-        state.readers.push(Watched { reader: Arc::downgrade(self), records, is_retired: false });
-        state.is_running = state.is_running || spawn();
-        if !state.is_running {
-            drop(state);
-            warn!(
-                "cannot start a thread, so this process may keep the store of a stopped server mapped. Raise `ulimit -u`"
-            );
-        }
+/// Implements [`Reader::unmap_when_retired`].
+pub(super) fn unmap_when_retired(reader: &Arc<Reader>) {
+    // This registers the fork handlers.
+    OwnerProcess::current();
+    let records = reader.holder.as_ref().map_or_else(Weak::new, |holder| holder.weak_records());
+    let Watcher(mut state) = Watcher::lock();
+    state.readers.retain(Watched::is_alive);
+    state.readers.push(Watched { reader: Arc::downgrade(reader), records, is_retired: false });
+    state.is_running = state.is_running || spawn();
+    if !state.is_running {
+        drop(state);
+        warn!(
+            "cannot start a thread, so this process may keep the store of a stopped server mapped. Raise `ulimit -u`"
+        );
     }
 }
 
@@ -125,4 +133,40 @@ extern "C" fn run(_: *mut c_void) -> *mut c_void {
             return ptr::null_mut();
         }
     }
+}
+
+/// Returns whether no server will use this file again.
+fn is_retired(reader: &Reader) -> bool {
+    if !reader.moved() {
+        return false;
+    }
+    // The program may have closed the descriptor.
+    match reader.holder.as_ref().and_then(|holder| holder.records().source.get().ok()) {
+        // The pin table of a truncated file cannot be read.
+        Some(file) => {
+            !pins::has_writer(file, &reader.geometry)
+                && file.metadata().is_ok_and(|found| found.len() >= reader.geometry.file_bytes as u64)
+        }
+        None => !reader.clock.is_before(Header(&reader.memory).lease()),
+    }
+}
+
+/// Makes all reads fail with [`super::Reason::Moved`], including those in flight. It changes nothing in the file.
+fn refuse_reads(reader: &Reader) -> io::Result<()> {
+    reader.memory.detach_header(|header| Header(header).supersede())
+}
+
+/// Gives up all mappings and descriptors of the file, after [`refuse_reads`]. Returns false while an object is held.
+fn detach(reader: &Reader) -> io::Result<bool> {
+    // Pairs with the fence of each new pin: either the scan finds the pin, or its read finds the new header and fails.
+    fence(SeqCst);
+    let mut is_complete = true;
+    if let Some(holder) = &reader.holder {
+        if holder.has_pins() && !is_planted("unmap-ignores-pins") {
+            return Ok(false);
+        }
+        is_complete = holder.close();
+    }
+    reader.memory.detach_body()?;
+    Ok(is_complete)
 }
