@@ -1,5 +1,10 @@
 //! The allocator against its promises: nothing given twice, everything comes back, little is lost.
 
+mod aligned;
+mod alone;
+mod growth;
+mod release;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
