@@ -9,7 +9,7 @@ use star_core::{Key, StarId, Time, object::Catalog, planted::is_planted, storage
 use star_journal::{IndexTree, Totals};
 use tracing::info;
 
-use super::{MappedStore, cold::flushes::SnapshotKind, keys::keys_in_order};
+use super::{MappedStore, cold::SnapshotKind, keys::keys_in_order};
 
 impl MappedStore {
     /// Lets keys move to a key index when memory is short. No key may then exceed [`star_journal::INDEXED_KEY_BYTES_MAX`].

@@ -9,8 +9,8 @@ use star_journal::{IndexResult, Record};
 use super::{
     MappedStore,
     cold::{
+        Load,
         cache::{Lookup, Unreadable},
-        lookups::Load,
     },
 };
 

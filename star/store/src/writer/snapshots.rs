@@ -9,7 +9,7 @@ use compact_str::CompactString;
 use star_core::{Clock, Key, StarId, Time, collections::Set, store::Modified};
 use star_journal::{Body, Engine, Entry, IndexChange, Piece, Record, Spot};
 
-use super::{MappedStore, cold::flushes::SnapshotKind, keys::keys_in_order, tiering::copies::LOG_RESERVE_BYTES};
+use super::{MappedStore, cold::SnapshotKind, keys::keys_in_order, tiering::copies::LOG_RESERVE_BYTES};
 
 /// The snapshot bytes to copy for each byte written to the log, so that the log does not outgrow the snapshots.
 pub(super) const COPIED_PER_WRITTEN: u64 = 4;

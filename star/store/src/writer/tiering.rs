@@ -24,6 +24,7 @@ pub(super) mod walk;
 
 use std::{
     cell::{Cell, RefCell},
+    collections::BTreeSet,
     time::Duration,
 };
 
@@ -31,7 +32,7 @@ use star_core::{
     Clock, Key, StarId, Time,
     memory::{Budget, Consumer},
 };
-use star_journal::{IoPool, JournalOptions, Stored, Totals, ValueRead, pause::PausePoints};
+use star_journal::{IoPool, JournalOptions, Record, Stored, Totals, ValueLog, ValueRead, pause::PausePoints};
 
 use self::{
     clock::ClockHands,
@@ -48,11 +49,13 @@ use self::{
     verification::Verification,
     walk::Walk,
 };
-
 use crate::block::Block;
 
 /// The time between two reviews of the disk's free space and of the value files.
 const REVIEW_EVERY: Duration = Duration::from_millis(100);
+
+/// The marks of damaged values make way for others if less than this fraction of them is repaired in a period.
+const STALLED_DIVISOR: usize = 16;
 
 /// Returns the most bytes of long reads in flight, and again of the cache. Short reads get a quarter of that, and the digests of blocks half.
 fn disk_read_bytes_max() -> usize {
@@ -172,7 +175,7 @@ impl Tiering {
     }
 
     /// Counts the values of an index that a start has opened. If a file lacks some, a walk finds their keys.
-    pub(crate) fn count_cold_values(&mut self, cold: &Totals) {
+    pub(super) fn count_cold_values(&mut self, cold: &Totals) {
         let lengths = self.copies.files().map_or_default(|files| files.lengths());
         for (file, (live_bytes, end)) in &cold.files {
             self.copies.file_table.add_live(*file, *live_bytes);
@@ -189,7 +192,7 @@ impl Tiering {
     }
 
     /// Counts the values of an index that is dropped as garbage.
-    pub(crate) fn forget_cold_values(&mut self, star: StarId, cold: &Totals) {
+    pub(super) fn forget_cold_values(&mut self, star: StarId, cold: &Totals) {
         cold.files.iter().for_each(|(file, (live_bytes, _))| self.copies.file_table.remove_live(*file, *live_bytes));
         // A star that begins again may give these keys the same versions.
         self.fetch_cache = FetchCache::default();
@@ -198,10 +201,82 @@ impl Tiering {
     }
 
     /// Counts an evicted value as garbage, because its object is replaced or removed.
-    pub(crate) fn forget_evicted(&mut self, key: &Key, stored: Stored) {
+    pub(super) fn forget_evicted(&mut self, key: &Key, stored: Stored) {
         self.copies.remove_live(stored, key.len());
         self.faults.clear(key);
         self.fetch_cache.remove(key);
         self.ranges.remove(key);
+    }
+
+    // Values whose copy on disk is damaged.
+
+    /// Marks an evicted value as damaged, and searches this server's files for another copy.
+    pub(super) fn mark_damaged(&mut self, key: &Key, stored: Stored) {
+        self.faults.damaged.insert(key.as_str().into());
+        let has_unused_copies = self.copies.files().is_some_and(ValueLog::has_unused_copies);
+        self.search.add(key, stored, has_unused_copies);
+    }
+
+    /// Returns whether the value of a cold key is known to be unreadable.
+    pub(super) fn is_lost(&self, key: &Key, record: &Record) -> bool {
+        record.stored().is_some_and(|stored| self.is_copy_lost(key, stored))
+    }
+
+    fn is_copy_lost(&self, key: &Key, stored: Stored) -> bool {
+        !self.copies.has_record(key, stored) || self.faults.corrupt.contains(stored)
+    }
+
+    /// Lets the key of a stub leave memory, and counts it if its value is lost. Returns false if a read or a repair still needs it.
+    pub(super) fn release_stub(&mut self, star: StarId, key: &Key, stored: Stored, marks_max: usize) -> bool {
+        let was_marked = self.faults.is_damaged(key);
+        if self.in_flight.get_mut().contains(key) || !self.faults.release(key, marks_max) {
+            return false;
+        }
+        if self.faults.census.is_active {
+            if was_marked && self.copies.has_record(key, stored) {
+                self.faults.corrupt.insert(stored);
+            }
+            if self.is_copy_lost(key, stored) {
+                self.faults.census.adjust(star, key, 1);
+            }
+        }
+        true
+    }
+
+    /// Stops counting a cold key, because it is loaded or replaced. Returns whether its value is lost.
+    pub(super) fn uncount_cold(&mut self, star: StarId, key: &Key, stored: Stored) -> bool {
+        let is_lost = self.is_copy_lost(key, stored);
+        if is_lost {
+            self.faults.corrupt.remove(stored);
+            self.faults.census.adjust(star, key, -1);
+        }
+        is_lost
+    }
+
+    /// Records that files are lost. `resident` of their values are in memory, and the next snapshots write those again.
+    pub(super) fn on_files_lost(&mut self, files: &BTreeSet<u32>, resident: u64, stars: u16) {
+        self.faults.repairs += resident;
+        self.faults.outdated_snapshots.extend((0..stars).map(StarId));
+        self.faults.next_snapshots = Time::ZERO;
+        self.faults.start_marking();
+        self.verification.forget_all();
+        // Compaction saves the evicted ones that are still readable.
+        self.compaction.add_sources(files);
+    }
+
+    /// Returns the marked keys if hardly any is being repaired. They may leave memory until [`Faults::end_release`]. Otherwise values
+    /// without a copy would keep all later ones from their repair.
+    pub(super) fn release_stalled_marks(&mut self, now: Time, marks_max: usize) -> Vec<Key> {
+        let faults = &mut self.faults;
+        if !faults.is_full(marks_max) {
+            return Vec::new();
+        }
+        let (since, repairs) = *faults.paused.get_or_insert((now, faults.repairs));
+        if now.since(since) < self.compaction.idle_after || self.search.is_pending() {
+            return Vec::new();
+        }
+        faults.paused = None;
+        faults.is_releasing = faults.repairs - repairs <= (marks_max / STALLED_DIVISOR) as u64;
+        if faults.is_releasing { faults.damaged_keys(None, marks_max) } else { Vec::new() }
     }
 }

@@ -5,19 +5,10 @@
 
 use std::time::Duration;
 
-use star_core::{Clock, Key, Time, planted::is_planted};
-
-use super::ColdKeys;
-use crate::writer::{
-    keys::SortedKeys,
-    tiering::walk::{Reach, Step},
-};
+use star_core::Time;
 
 /// [`Occupancy::load`] is in these parts of the store.
 const PARTS: u64 = 64;
-
-/// Cold keys return to memory if all keys then take less than this.
-const ALL_FIT_BELOW: u64 = 40;
 
 /// From this load on, stars get an index and keys are evicted.
 pub(super) const EVICTED_FROM: u64 = 48;
@@ -26,11 +17,11 @@ pub(super) const EVICTED_FROM: u64 = 48;
 pub(super) const THROTTLED_FROM: u64 = 54;
 
 /// The most blocks that a turn visits, and that an allocation visits. An empty page counts as one.
-const BLOCKS_PER_TURN: usize = 2048;
+pub(super) const BLOCKS_PER_TURN: usize = 2048;
 const BLOCKS_PER_ALLOCATION: usize = 1 << 18;
 
 /// The pause after a whole sweep that has found nothing. A flush ends it.
-const PAUSE: Duration = Duration::from_millis(100);
+pub(super) const PAUSE: Duration = Duration::from_millis(100);
 
 /// How full the store is.
 #[derive(Clone, Copy, Debug)]
@@ -51,7 +42,7 @@ impl Occupancy {
         self.load_with(0, 0)
     }
 
-    fn load_with(self, more_bytes: u64, more_keys: u64) -> u64 {
+    pub(super) fn load_with(self, more_bytes: u64, more_keys: u64) -> u64 {
         // Writes become slow, and then fail, near the reserve.
         let usable_bytes = self.limit_bytes.saturating_sub(2 * self.reserve_bytes);
         let of_memory = (self.key_bytes + more_bytes) * PARTS / usable_bytes.max(1);
@@ -84,7 +75,7 @@ impl Occupancy {
 pub(crate) enum Balance {
     /// Sweep up to this many blocks, while the occupancy is high.
     Evict(usize),
-    /// Load those of [`ColdKeys::next_to_load`].
+    /// Load those of [`super::ColdKeys::next_to_load`].
     Load,
     Wait,
 }
@@ -94,7 +85,7 @@ pub(crate) struct Hand {
     page: u64,
     /// The pages since the last eviction.
     idle_pages: u64,
-    paused_until: Time,
+    pub(super) paused_until: Time,
     /// Until then an allocation visits few blocks, because an earlier one has swept in vain.
     exhausted_until: Time,
 }
@@ -140,65 +131,10 @@ impl Hand {
     }
 }
 
-impl ColdKeys {
-    /// Returns whether all keys would fit into memory, with space to spare.
-    pub(super) fn fits_all_keys(&self, occupancy: Occupancy) -> bool {
-        let bytes: u64 = self.stars.values().map(|index| index.cold.bytes).sum();
-        // Blocks are rounded up, and the sorted keys on the heap reduce the store's limit.
-        occupancy.load_with(bytes + bytes / 2, self.count()) < ALL_FIT_BELOW
-    }
-
-    pub(crate) fn balance(&mut self, now: Time, occupancy: Occupancy) -> Balance {
-        let is_paused = now < self.hand.paused_until;
-        if occupancy.is_high() && !is_paused {
-            Balance::Evict(BLOCKS_PER_TURN)
-        } else if self.count() > 0 && self.damaged_stars().next().is_none() && self.fits_all_keys(occupancy) {
-            if is_paused { Balance::Wait } else { Balance::Load }
-        } else {
-            self.loading = None;
-            Balance::Wait
-        }
-    }
-
-    /// Returns the next key of the walk that loads all cold keys.
-    pub(crate) fn next_to_load(&mut self, now: Time, keys: &SortedKeys) -> Step {
-        let mut walk = self.loading.take().unwrap_or_default();
-        let step = walk.next(keys, self, Reach::AllKeys);
-        if matches!(step, Step::End) {
-            self.hand.paused_until = now + 100 * PAUSE;
-        } else {
-            self.loading = Some(walk);
-        }
-        step
-    }
-
-    /// Returns whether any key can be evicted at all.
-    pub(crate) fn has_trees(&self) -> bool {
-        self.trees().next().is_some()
-    }
-
-    /// Returns whether a key may leave memory, because its index has the same object.
-    pub(crate) fn may_evict(&self, key: &Key) -> bool {
-        self.is_current(key) || is_planted("index-changed-key-evicted") && self.has_index(self.star_of(key))
-    }
-
-    /// Records an allocation that has failed. Returns whether a flush may help. `has_entry`: the store has one for a further key.
-    pub(crate) fn record_shortage(&mut self, occupancy: Occupancy, has_entry: bool) -> bool {
-        if !self.is_enabled {
-            return false;
-        }
-        self.is_out_of_memory = !self.fits_all_keys(occupancy);
-        // Writes in flight reserve entries too.
-        if self.is_out_of_memory || !has_entry {
-            self.last_shortage = Some(Clock.now());
-        }
-        true
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::writer::cold::ColdKeys;
 
     #[test]
     fn keys_are_evicted_from_three_quarters_on_until_a_whole_sweep_finds_none() {

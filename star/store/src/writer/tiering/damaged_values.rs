@@ -12,11 +12,9 @@ use star_core::{
     storage::{DiskState, DiskStatus},
     store::ValueFault,
 };
-use star_journal::{Record, Stored, ValueLog};
 use tracing::{info, warn};
 
 use super::{
-    Tiering,
     census::{Census, CorruptRecords},
     walk::Walk,
 };
@@ -34,9 +32,6 @@ const SNAPSHOT_INTERVAL: Duration = Duration::from_mins(5);
 /// A damaged value keeps its key in memory. So no cold key is marked while there are this many marks.
 const MARKED_KEYS_MAX: usize = 16 << 10;
 
-/// The marks make way for others if less than this fraction of them is repaired in a period.
-const STALLED_DIVISOR: usize = 16;
-
 /// Returns the number of marks from which no cold key is marked. They must leave entries for other keys.
 pub(crate) fn marks_max(entries_limit: u64) -> usize {
     MARKED_KEYS_MAX.min(entries_limit.div_ceil(8) as usize)
@@ -45,27 +40,27 @@ pub(crate) fn marks_max(entries_limit: u64) -> usize {
 /// The marks of evicted values that cannot be read.
 #[derive(Debug, Default)]
 pub(crate) struct Faults {
-    damaged: BTreeSet<CompactString>,
+    pub(super) damaged: BTreeSet<CompactString>,
     /// The cause, and when the mark ends.
     inaccessible: BTreeMap<CompactString, (String, Time)>,
     /// Files that were named in a warning, and when the next one may follow.
     warned: BTreeMap<u32, Time>,
     /// Stars whose snapshots may still reference the damaged copy of a repaired value.
-    outdated_snapshots: BTreeSet<StarId>,
+    pub(super) outdated_snapshots: BTreeSet<StarId>,
     /// Those whose new snapshot is requested, and may not be durable yet.
     pub(crate) requested_snapshots: BTreeSet<StarId>,
-    next_snapshots: Time,
+    pub(super) next_snapshots: Time,
     /// The walk that marks the values of lost files.
     marking: Option<Walk>,
     /// Whether a key has lost its mark since that walk began.
     needs_another_walk: bool,
     /// When the marks last stopped the walk, and the number of repairs until then.
-    paused: Option<(Time, u64)>,
+    pub(super) paused: Option<(Time, u64)>,
     /// Set while marked keys may leave memory.
-    is_releasing: bool,
+    pub(super) is_releasing: bool,
     /// Counts the lost values without marks, until that walk has ended.
     pub(crate) census: Census,
-    corrupt: CorruptRecords,
+    pub(super) corrupt: CorruptRecords,
     pub(crate) repairs: u64,
     /// Keys that became readable since the server last asked for fetched keys.
     repaired: Vec<Key>,
@@ -151,7 +146,7 @@ impl Faults {
     }
 
     /// Returns whether a key may leave memory. If its mark must make way, it loses that, and a later walk finds it again.
-    fn release(&mut self, key: &Key, marks_max: usize) -> bool {
+    pub(super) fn release(&mut self, key: &Key, marks_max: usize) -> bool {
         if (self.is_releasing || self.damaged.len() > 2 * marks_max) && self.damaged.remove(key.as_str()) {
             if self.marking.is_some() {
                 self.needs_another_walk = true;
@@ -225,77 +220,5 @@ impl Faults {
 
     pub(crate) fn end_release(&mut self) {
         self.is_releasing = false;
-    }
-}
-
-impl Tiering {
-    /// Marks an evicted value as damaged, and searches this server's files for another copy.
-    pub(crate) fn mark_damaged(&mut self, key: &Key, stored: Stored) {
-        self.faults.damaged.insert(key.as_str().into());
-        let has_unused_copies = self.copies.files().is_some_and(ValueLog::has_unused_copies);
-        self.search.add(key, stored, has_unused_copies);
-    }
-
-    /// Returns whether the value of a cold key is known to be unreadable.
-    pub(crate) fn is_lost(&self, key: &Key, record: &Record) -> bool {
-        record.stored().is_some_and(|stored| self.is_copy_lost(key, stored))
-    }
-
-    fn is_copy_lost(&self, key: &Key, stored: Stored) -> bool {
-        !self.copies.has_record(key, stored) || self.faults.corrupt.contains(stored)
-    }
-
-    /// Lets the key of a stub leave memory, and counts it if its value is lost. Returns false if a read or a repair still needs it.
-    pub(crate) fn release_stub(&mut self, star: StarId, key: &Key, stored: Stored, marks_max: usize) -> bool {
-        let was_marked = self.faults.is_damaged(key);
-        if self.in_flight.get_mut().contains(key) || !self.faults.release(key, marks_max) {
-            return false;
-        }
-        if self.faults.census.is_active {
-            if was_marked && self.copies.has_record(key, stored) {
-                self.faults.corrupt.insert(stored);
-            }
-            if self.is_copy_lost(key, stored) {
-                self.faults.census.adjust(star, key, 1);
-            }
-        }
-        true
-    }
-
-    /// Stops counting a cold key, because it is loaded or replaced. Returns whether its value is lost.
-    pub(crate) fn uncount_cold(&mut self, star: StarId, key: &Key, stored: Stored) -> bool {
-        let is_lost = self.is_copy_lost(key, stored);
-        if is_lost {
-            self.faults.corrupt.remove(stored);
-            self.faults.census.adjust(star, key, -1);
-        }
-        is_lost
-    }
-
-    /// Records that files are lost. `resident` of their values are in memory, and the next snapshots write those again.
-    pub(crate) fn on_files_lost(&mut self, files: &BTreeSet<u32>, resident: u64, stars: u16) {
-        self.faults.repairs += resident;
-        self.faults.outdated_snapshots.extend((0..stars).map(StarId));
-        self.faults.next_snapshots = Time::ZERO;
-        self.faults.start_marking();
-        self.verification.forget_all();
-        // Compaction saves the evicted ones that are still readable.
-        self.compaction.add_sources(files);
-    }
-
-    /// Returns the marked keys if hardly any is being repaired. They may leave memory until [`Faults::end_release`]. Otherwise values
-    /// without a copy would keep all later ones from their repair.
-    pub(crate) fn release_stalled_marks(&mut self, now: Time, marks_max: usize) -> Vec<Key> {
-        let faults = &mut self.faults;
-        if !faults.is_full(marks_max) {
-            return Vec::new();
-        }
-        let (since, repairs) = *faults.paused.get_or_insert((now, faults.repairs));
-        if now.since(since) < self.compaction.idle_after || self.search.is_pending() {
-            return Vec::new();
-        }
-        faults.paused = None;
-        faults.is_releasing = faults.repairs - repairs <= (marks_max / STALLED_DIVISOR) as u64;
-        if faults.is_releasing { faults.damaged_keys(None, marks_max) } else { Vec::new() }
     }
 }
