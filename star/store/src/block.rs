@@ -10,8 +10,7 @@ use star_core::{
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::{
-    chunk::{CHUNK_HEADER_BYTES, MAPPED_BYTES_MIN},
-    layout::{Geometry, WORD},
+    layout::{Geometry, PAGE_BYTES, WORD},
     memory::Memory,
     migrate,
 };
@@ -42,6 +41,13 @@ const CHECKSUM_BITS: u32 = u64::BITS - Modified::BITS;
 
 /// The first guess at a trailer's length.
 const TRAILER_BYTES_GUESS: usize = 96;
+
+/// Chunks from this size on begin at a page boundary, and readers map them. Smaller ones share pages, and readers copy them.
+/// `DESIGN/in_place.md` has the rules.
+pub(crate) const MAPPED_BYTES_MIN: usize = PAGE_BYTES / 4;
+
+/// The bytes before the value of a mapped chunk. All chunk keys round up to this.
+pub(crate) const CHUNK_HEADER_BYTES: usize = 128;
 
 /// Combines a time with the low bits of a checksum, which then cover the time too.
 #[inline]
@@ -311,6 +317,12 @@ impl Block {
     }
 }
 
+/// Returns whether a value of this key and size is a chunk that readers map.
+#[inline]
+pub(crate) fn is_mapped_chunk(key: &Key, value_bytes: usize) -> bool {
+    value_bytes >= MAPPED_BYTES_MIN && RunId::of_chunk(key.as_str()).is_some()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -320,5 +332,13 @@ mod tests {
         let time = Modified::from_bits(1);
         let word = checksum_with_time(time, 0x0123_4567_89ab_cdef);
         assert_eq!((word, time_in(word)), (1 << 22 | (0x2b_cdef ^ 0x27_8dde), time));
+    }
+
+    #[test]
+    fn every_chunk_key_gives_the_same_header_size() {
+        for (index, star, stars) in [(0, 0, 1), (u32::MAX, 1023, 1024)] {
+            let key = RunId::from(u128::MAX).chunk_key(index, star_core::StarId(star), stars);
+            assert_eq!(Shape::new(key.len(), MAPPED_BYTES_MIN).unwrap().total(), CHUNK_HEADER_BYTES + MAPPED_BYTES_MIN);
+        }
     }
 }

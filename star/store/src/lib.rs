@@ -12,9 +12,6 @@
 mod alloc;
 mod block;
 mod checksum;
-mod chunk;
-#[cfg(feature = "writer")]
-mod copy_on_write;
 mod descriptor;
 mod error;
 mod file;

@@ -20,8 +20,7 @@ use self::{
     shared::{Body, SHARED_BYTES_MIN, SharedObject},
 };
 use crate::{
-    block::{Block, SHORT_BLOCK_BYTES},
-    chunk::MAPPED_BYTES_MIN,
+    block::{Block, MAPPED_BYTES_MIN, SHORT_BLOCK_BYTES},
     error::OpenError,
     file::{self, failed},
     header::{Header, Permit, Refusal},

@@ -3,16 +3,21 @@
 use std::{
     fs::File,
     io::{self, ErrorKind, Write},
+    path::Path,
 };
 
 use rustix::{
-    fs::{FallocateFlags, fallocate, fstatfs, fstatvfs},
+    fs::{FallocateFlags, IFlags, fallocate, fstatfs, fstatvfs, ioctl_getflags, ioctl_setflags},
     io::Errno,
 };
 use star_core::memory::{Resource, cgroup_memory};
+use tracing::warn;
 
 /// What `statfs` says of files in memory. They count towards the memory of a container.
 pub(crate) const TMPFS_MAGIC: u64 = 0x0102_1994;
+
+/// What `statfs` reports for btrfs, ZFS and bcachefs.
+const COPY_ON_WRITE_MAGICS: [u32; 3] = [0x9123_683e, 0x2fc1_2fc1, 0xca45_1a4e];
 
 /// Reserves room: a hole in a full file system would be a SIGBUS at some later store.
 pub(crate) fn reserve(file: &File, bytes: usize) -> io::Result<()> {
@@ -71,4 +76,24 @@ fn full(why: &str) -> io::Error {
 
 fn mib(bytes: u64) -> String {
     format!("{} MiB", bytes >> 20)
+}
+
+/// Sets the attribute of `chattr +C` on a file that is still empty. Other file systems refuse it.
+///
+/// With copy-on-write, each write to a page needs new disk space, and a full disk raises SIGBUS.
+pub(crate) fn disable_copy_on_write(file: &File) {
+    // An overlay passes the call on to the file system below it, which `statfs` does not show.
+    let _ = ioctl_getflags(file).and_then(|flags| ioctl_setflags(file, flags | IFlags::NOCOW));
+}
+
+/// Warns if the file system copies this file's pages when they are written.
+pub(crate) fn warn_of_copy_on_write(file: &File, path: &Path) {
+    let copies_on_write = fstatfs(file).is_ok_and(|found| COPY_ON_WRITE_MAGICS.contains(&(found.f_type as u32)));
+    if copies_on_write && !ioctl_getflags(file).is_ok_and(|flags| flags.contains(IFlags::NOCOW)) {
+        warn!(
+            path = %path.display(),
+            "the store's file is copy-on-write, so the server dies of SIGBUS if its disk fills up. Set [store] directory to a memory \
+             file system such as /dev/shm"
+        );
+    }
 }

@@ -5,29 +5,30 @@
 
 use std::{
     fs::{self, File, OpenOptions},
+    io,
     os::unix::fs::{MetadataExt, OpenOptionsExt},
-    path::Path,
+    path::{self, Component, Path, PathBuf},
 };
 
-use rustix::process::{getegid, geteuid, getgroups};
+use rustix::{
+    io::Errno,
+    process::{getegid, geteuid, getgroups},
+};
 use star_core::{
     machine::{UNMAPPED_USER, has_unmapped_users},
     store::GroupAccess,
 };
 
-use crate::{
-    error::OpenError,
-    file::failed,
-    trust::way::{Step, follow},
-};
-
-mod way;
+use crate::{error::OpenError, file::failed};
 
 const ROOT: u32 = 0;
 
 const PERMISSIONS: u32 = 0o777;
 const GROUP_WRITES: u32 = 0o020;
 const OTHERS_WRITE: u32 = 0o002;
+
+/// As many as the system follows.
+const LINKS_MAX: usize = 40;
 
 /// What counts of a file, a directory or a link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,6 +46,14 @@ impl Rights {
     fn others_write(self) -> bool {
         self.mode & OTHERS_WRITE != 0
     }
+}
+
+/// A directory or a link on the way.
+#[derive(Clone, Debug)]
+struct Step {
+    path: PathBuf,
+    rights: Rights,
+    is_link: bool,
 }
 
 /// The process that opens a store.
@@ -152,6 +161,38 @@ fn rights_of(file: &File, path: &Path) -> Result<Rights, OpenError> {
 
 fn refuse(path: &Path, doubt: Option<String>) -> Result<(), OpenError> {
     doubt.map_or(Ok(()), |why| Err(OpenError::Untrusted { path: path.to_path_buf(), why }))
+}
+
+/// Adds the steps from the root to a file, as far as there are any; fails where something is missing.
+fn follow(path: &Path, steps: &mut Vec<Step>) -> io::Result<()> {
+    let (mut here, mut left, mut links) = (PathBuf::new(), path::absolute(path)?, 0);
+    loop {
+        let mut parts = left.components();
+        let Some(part) = parts.next() else { return Ok(()) };
+        let rest = parts.as_path().to_path_buf();
+        if let Component::CurDir | Component::ParentDir = part {
+            if part == Component::ParentDir {
+                here.pop();
+            }
+            left = rest;
+            continue;
+        }
+        let next = here.join(part);
+        let found = fs::symlink_metadata(&next)?;
+        let is_link = found.is_symlink();
+        if is_link || found.is_dir() {
+            steps.push(Step { path: next.clone(), rights: Rights::of(&found), is_link });
+        }
+        if is_link {
+            links += 1;
+            if links > LINKS_MAX {
+                return Err(Errno::LOOP.into());
+            }
+            left = fs::read_link(&next)?.join(rest);
+        } else {
+            (here, left) = (next, rest);
+        }
+    }
 }
 
 #[cfg(test)]

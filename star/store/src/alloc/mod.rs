@@ -25,7 +25,7 @@ use self::{
     range_set::RangeSet,
 };
 use crate::{
-    chunk::CHUNK_HEADER_BYTES,
+    block::CHUNK_HEADER_BYTES,
     layout::{PAGE_BYTES, SYSTEM_PAGE_BYTES},
     machine::Need,
     mapping::page_bytes,

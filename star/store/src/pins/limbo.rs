@@ -4,8 +4,7 @@ use std::{collections::BTreeSet, fs::File};
 
 use super::{PinSet, PinTable, set::runs_at};
 use crate::{
-    block::Block,
-    chunk::MAPPED_BYTES_MIN,
+    block::{Block, MAPPED_BYTES_MIN},
     header::Header,
     layout::{Geometry, PIN_RECORD_WORDS, WORD},
     lock,

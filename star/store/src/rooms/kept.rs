@@ -14,8 +14,7 @@ use star_core::{Incarnation, Key, store::Encoding};
 use super::{ROOM_LOCKS, RoomError, lock_byte};
 use crate::{
     alloc::{Allocator, pages_of},
-    block::Block,
-    chunk::CHUNK_HEADER_BYTES,
+    block::{Block, CHUNK_HEADER_BYTES},
     layout::{Geometry, SYSTEM_PAGE_BYTES},
     lock,
     memory::Memory,

@@ -10,8 +10,7 @@ use rustix::{
 use super::MappedStore;
 use crate::{
     alloc::{Allocator, aligned_span, stale_header_offset},
-    block::Block,
-    chunk::CHUNK_HEADER_BYTES,
+    block::{Block, CHUNK_HEADER_BYTES},
     layout::{Geometry, WORD},
     mapping::page_bytes,
     memory::Memory,

@@ -11,8 +11,7 @@ use star_core::{
 use super::{MappedStore, chunks::Footprint};
 use crate::{
     alloc::Allocator,
-    block::{Block, LARGE_BYTES, Shape},
-    chunk::is_mapped_chunk,
+    block::{Block, LARGE_BYTES, Shape, is_mapped_chunk},
     rooms::State,
 };
 

@@ -13,7 +13,6 @@ use super::{
 use crate::{
     alloc::Allocator,
     checksum::Arriving,
-    copy_on_write,
     error::OpenError,
     file::{self, OldFile, failed},
     header::Header,
@@ -28,7 +27,7 @@ use crate::{
     pins::{self, Limbo},
     process_limits::{check_file_length, explain_mapping_error},
     recover::{Parts, Recovered, adopt_pinned, recover},
-    room::reserve,
+    room::{disable_copy_on_write, reserve, warn_of_copy_on_write},
     rooms::Rooms,
     sparse::{SparseFile, allocated_bytes, written_buckets},
     trust,
@@ -87,7 +86,7 @@ impl MappedStore {
         let boot = file::boot_id()?;
         check_file_length(geometry.file_bytes).map_err(failed("create", path))?;
         let (file, place) = Place::prepare(path, options.group)?;
-        copy_on_write::disable(&file);
+        disable_copy_on_write(&file);
         let is_sparse = options.is_automatic();
         let (buckets, area_bytes) = if is_sparse {
             let buckets = first_buckets(geometry);
@@ -284,7 +283,7 @@ impl fmt::Debug for MappedStore {
 }
 
 fn map(file: &fs::File, bytes: usize, path: &Path) -> Result<Arc<Memory>, OpenError> {
-    copy_on_write::warn_if_enabled(file, path);
+    warn_of_copy_on_write(file, path);
     Memory::writable(file, bytes).map(Arc::new).map_err(explain_mapping_error).map_err(failed("map", path))
 }
 

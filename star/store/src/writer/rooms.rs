@@ -10,8 +10,7 @@ use star_core::{
 use super::MappedStore;
 use crate::{
     alloc::Allocator,
-    block::{Block, Shape},
-    chunk::is_mapped_chunk,
+    block::{Block, Shape, is_mapped_chunk},
     layout::SYSTEM_PAGE_BYTES,
     mapping::page_bytes,
     rooms::{Created, Kept, ROOM_BYTES_MIN, ROOM_LOCKS, ROOMS_PART, RoomError, State, is_held},
