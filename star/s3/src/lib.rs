@@ -42,17 +42,12 @@ use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use star_client::StarClient;
 
-pub use self::{
-    access_log::AccessLog,
-    api::bucket_settings,
-    auth::v4::presign,
-    server::{monitor::Monitor, starting::StartingGateway},
-};
+pub use self::{access_log::AccessLog, api::bucket_settings, auth::v4::presign, server::starting::StartingGateway};
 pub use self::{
     auth::{AccessKey, Keys},
     error::S3Error,
     http::Network,
-    server::{Gateway, StartError, metrics::Metrics},
+    server::{Gateway, Monitor, StartError, metrics::Metrics},
     store::check_bucket_name,
 };
 

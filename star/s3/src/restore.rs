@@ -14,9 +14,9 @@ use std::{
 };
 
 use bytes::Bytes;
-use futures_util::{StreamExt, TryStreamExt, stream};
+use futures_util::{StreamExt, TryStreamExt, future::join_all, stream};
 use star_client::{ObjectInfo, StarClient};
-use star_core::object::SYSTEM_PREFIX;
+use star_core::{object::SYSTEM_PREFIX, planted::is_planted};
 
 use self::current::Differences;
 pub use self::{
@@ -27,8 +27,8 @@ pub use crate::store::remove_receipt;
 use crate::{
     error::S3Error,
     store::{
-        Bucket, Entry, Name, Object, Records, SavedObject, Store, check_bucket_name, entries_of, is_changed_since,
-        is_obsolete,
+        Bucket, Entry, Name, Newest, Object, Position, Records, SavedObject, SavedVersion, Store, check_bucket_name,
+        entries_of, is_changed_since, is_obsolete,
     },
 };
 
@@ -450,5 +450,64 @@ impl Merger {
         }
         cache.insert(name.to_owned(), versioned.clone());
         versioned
+    }
+
+    /// Decides whether a key needs a check, after its `entries` were merged with these `outcomes`.
+    ///
+    /// A key may have changed between the backup's reads of its object and of its records. The records then count.
+    async fn add_merged(
+        &self,
+        name: &Name,
+        entries: &[Entry],
+        (outcomes, newest): (&[VersionOutcome], &Newest),
+        may_be_lost: bool,
+    ) -> Result<(), S3Error> {
+        let missing = outcomes.iter().take_while(|outcome| outcome.status == VersionStatus::ContentMissing).count();
+        let first = {
+            let mut differences = self.differences.borrow_mut();
+            let first = entries.get(missing);
+            if !differences.advance(name, first.map_or(Position::MIN, |first| first.position)) {
+                return Ok(());
+            }
+            if first.zip(differences.saved_version(name)).is_some_and(|(first, saved)| saved.is_above(first)) {
+                return Ok(());
+            }
+            let Some(first) = first.filter(|_| differences.is_outdated_by(name, &entries[missing..])) else {
+                differences.record_newest(name, newest, may_be_lost, self.started_ms.get().is_some());
+                return Ok(());
+            };
+            differences.keys.remove(name);
+            first
+        };
+        if matches!(newest, Newest::Saved { is_added: true, .. }) {
+            return Ok(());
+        }
+        if first.content.is_none() {
+            self.differences.borrow_mut().add(name.clone(), None);
+        } else if let Some(version) = Box::pin(self.store.version_of_entry(name, first)).await? {
+            self.differences.borrow_mut().add(name.clone(), Some(version));
+        }
+        Ok(())
+    }
+
+    /// Checks the current versions of some more keys, after all three passes. Returns `None` when no key is left.
+    ///
+    /// With [`MergeOptions::make_current`], it adds a version to each key that differs.
+    pub async fn settle_current(&self) -> Option<Vec<CurrentOutcome>> {
+        let next = || self.differences.borrow_mut().keys.pop_first();
+        let batch: Vec<_> = std::iter::from_fn(next).take(KEYS_IN_FLIGHT).collect();
+        if batch.is_empty() || is_planted("restore-ignores-current") {
+            return None;
+        }
+        let settle = async |(name, saved): (Name, Option<SavedVersion>)| {
+            let status = Box::pin(self.store.settle_current(&name, saved.as_ref(), self.options)).await;
+            Some(CurrentOutcome { object: name.as_str().to_owned(), status: status.transpose()? })
+        };
+        Some(join_all(batch.into_iter().map(settle)).await.into_iter().flatten().collect())
+    }
+
+    /// Returns the number of keys that may have another current version, and that were too many to check.
+    pub fn unchecked_keys(&self) -> u64 {
+        self.differences.borrow().unchecked
     }
 }

@@ -1,6 +1,5 @@
-//! S3's operations. [`respond`] authenticates a request, `routes` and `access` authorize it, and one module for each subject carries it out.
+//! S3's operations. [`respond`] authenticates a request, `routes` and `call` authorize it, and one module for each subject carries it out.
 
-mod access;
 mod acl;
 mod attributes;
 pub mod bucket_settings;
@@ -15,7 +14,6 @@ mod get;
 mod headers;
 pub(crate) mod health;
 mod inputs;
-mod label_access;
 mod lifecycle;
 mod list;
 mod lock;

@@ -2,10 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use futures_util::future::join_all;
 use star_core::planted::is_planted;
 
-use super::{KEYS_IN_FLIGHT, Merger, VersionOutcome, VersionStatus};
 use crate::{
     error::S3Error,
     store::{Entry, Name, Newest, Position, SavedObject, SavedVersion, hash},
@@ -50,9 +48,9 @@ pub(super) struct Differences {
     /// The hashes of the keys that changed during the backup, each with the highest position that is merged so far.
     changed: BTreeMap<u64, Position>,
     /// The keys that may have another current version, with the backup's; `None` if they are deleted there.
-    keys: BTreeMap<Name, Option<SavedVersion>>,
+    pub(super) keys: BTreeMap<Name, Option<SavedVersion>>,
     /// The number of such keys beyond [`DIFFERING_MAX`].
-    unchecked: u64,
+    pub(super) unchecked: u64,
     /// The key of the last merged records. Its records in the next batch are older ones.
     pub(super) last_merged: Option<Name>,
     /// The buckets that had no versioning while their objects were restored, so that `objects` lacks those.
@@ -81,7 +79,7 @@ impl Differences {
     }
 
     /// Returns whether no earlier batch had a newer entry of the key. The intent in a head can be newer than the listed index.
-    fn advance(&mut self, name: &Name, position: Position) -> bool {
+    pub(super) fn advance(&mut self, name: &Name, position: Position) -> bool {
         let is_highest = self.changed.get_mut(&(hash(name.as_str()) as u64)).is_none_or(|highest| {
             *highest = position.max(*highest);
             *highest == position
@@ -89,12 +87,12 @@ impl Differences {
         is_highest && self.last_merged.as_ref() != Some(name)
     }
 
-    fn saved_version(&self, name: &Name) -> Option<&SavedVersion> {
+    pub(super) fn saved_version(&self, name: &Name) -> Option<&SavedVersion> {
         self.keys.get(name)?.as_ref()
     }
 
     /// Returns whether the key's entries, the newest first, show a later state than its object does.
-    fn is_outdated_by(&self, name: &Name, entries: &[Entry]) -> bool {
+    pub(super) fn is_outdated_by(&self, name: &Name, entries: &[Entry]) -> bool {
         self.may_be_missed(name) || self.saved_version(name).is_some_and(|saved| saved.is_outdated_by(entries))
     }
 
@@ -109,7 +107,7 @@ impl Differences {
     /// Records which version is the newest after the merge of a key's records.
     ///
     /// Unless the backup `has_start_time`, a key without an object may have got its newest version during the run.
-    fn record_newest(&mut self, name: &Name, newest: &Newest, may_be_lost: bool, has_start_time: bool) {
+    pub(super) fn record_newest(&mut self, name: &Name, newest: &Newest, may_be_lost: bool, has_start_time: bool) {
         if self.object(name) != SavedObject::Absent {
             if let (Some(saved), Newest::Saved { content_id, is_added }) = (self.saved_version(name), newest)
                 && saved.is_recorded
@@ -126,66 +124,5 @@ impl Differences {
                 _ => drop(self.keys.remove(name)),
             }
         }
-    }
-}
-
-impl Merger {
-    /// Decides whether a key needs a check, after its `entries` were merged with these `outcomes`.
-    ///
-    /// A key may have changed between the backup's reads of its object and of its records. The records then count.
-    pub(super) async fn add_merged(
-        &self,
-        name: &Name,
-        entries: &[Entry],
-        (outcomes, newest): (&[VersionOutcome], &Newest),
-        may_be_lost: bool,
-    ) -> Result<(), S3Error> {
-        let missing = outcomes.iter().take_while(|outcome| outcome.status == VersionStatus::ContentMissing).count();
-        let first = {
-            let mut differences = self.differences.borrow_mut();
-            let first = entries.get(missing);
-            if !differences.advance(name, first.map_or(Position::MIN, |first| first.position)) {
-                return Ok(());
-            }
-            if first.zip(differences.saved_version(name)).is_some_and(|(first, saved)| saved.is_above(first)) {
-                return Ok(());
-            }
-            let Some(first) = first.filter(|_| differences.is_outdated_by(name, &entries[missing..])) else {
-                differences.record_newest(name, newest, may_be_lost, self.started_ms.get().is_some());
-                return Ok(());
-            };
-            differences.keys.remove(name);
-            first
-        };
-        if matches!(newest, Newest::Saved { is_added: true, .. }) {
-            return Ok(());
-        }
-        if first.content.is_none() {
-            self.differences.borrow_mut().add(name.clone(), None);
-        } else if let Some(version) = Box::pin(self.store.version_of_entry(name, first)).await? {
-            self.differences.borrow_mut().add(name.clone(), Some(version));
-        }
-        Ok(())
-    }
-
-    /// Checks the current versions of some more keys, after all three passes. Returns `None` when no key is left.
-    ///
-    /// With [`MergeOptions::make_current`](super::MergeOptions::make_current), it adds a version to each key that differs.
-    pub async fn settle_current(&self) -> Option<Vec<CurrentOutcome>> {
-        let next = || self.differences.borrow_mut().keys.pop_first();
-        let batch: Vec<_> = std::iter::from_fn(next).take(KEYS_IN_FLIGHT).collect();
-        if batch.is_empty() || is_planted("restore-ignores-current") {
-            return None;
-        }
-        let settle = async |(name, saved): (Name, Option<SavedVersion>)| {
-            let status = Box::pin(self.store.settle_current(&name, saved.as_ref(), self.options)).await;
-            Some(CurrentOutcome { object: name.as_str().to_owned(), status: status.transpose()? })
-        };
-        Some(join_all(batch.into_iter().map(settle)).await.into_iter().flatten().collect())
-    }
-
-    /// Returns the number of keys that may have another current version, and that were too many to check.
-    pub fn unchecked_keys(&self) -> u64 {
-        self.differences.borrow().unchecked
     }
 }

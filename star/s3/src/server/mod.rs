@@ -1,10 +1,8 @@
-//! Starts and stops a gateway's threads.
+//! Starts, checks and stops a gateway's threads.
 
-mod accept;
 mod budget;
 mod lifetime;
 pub(crate) mod metrics;
-pub(crate) mod monitor;
 pub(crate) mod starting;
 mod tls;
 mod worker;
@@ -16,28 +14,42 @@ use std::{
     rc::Rc,
     sync::Arc,
     thread::{self, JoinHandle},
+    time::Duration,
 };
 
+use futures_util::future::try_join_all;
 use star_client::{ClientError, Options, Spool};
 use star_core::memory::{self, Consumer};
 use tokio::{
     runtime::{Builder, Handle},
     sync::{mpsc, watch},
     task::{LocalSet, spawn_local},
+    time::timeout,
 };
 use tracing::error;
 
 pub(crate) use self::{budget::Reservation, worker::Worker};
 use self::{
     budget::{Budget, STREAM_BYTES},
-    monitor::Monitor,
     tls::Certificate,
+    worker::Accepted,
 };
-use crate::{Keys, Settings, access_log::audit, api::cors, guards, http::xml::Element, lifecycle, store::Ledger};
+use crate::{
+    Keys, Settings, access_log::audit, api::cors, guards, http::xml::Element, http_server::Acceptor, lifecycle,
+    store::Ledger,
+};
 
 const AUTOMATIC_THREADS_MAX: usize = 8;
 /// For each thread: those that write temporary files, and resolve names.
 const BLOCKING_THREADS_MAX: usize = 4;
+const RESPOND_WITHIN: Duration = Duration::from_secs(1);
+
+/// Beyond a base, the memory budget allows one connection for each so many bytes. That includes its buffers in the kernel.
+const BUDGET_BYTES_PER_CONNECTION: u64 = 128 << 10;
+const BUDGET_BASE_BYTES: u64 = 128 << 20;
+const CONNECTIONS_MIN: u64 = 256;
+const CONNECTIONS_MAX: u64 = 4096;
+const RETRY_AFTER: Duration = Duration::from_millis(500);
 
 /// Why a gateway did not start.
 #[derive(Debug, thiserror::Error)]
@@ -161,7 +173,7 @@ impl Gateway {
         listener.set_nonblocking(true)?;
         gateway.spawn("s3-accept".to_owned(), async move || match tokio::net::TcpListener::from_std(listener) {
             Ok(listener) => tokio::select! {
-                () = accept::run(listener, workers) => {}
+                () = accept(listener, workers) => {}
                 () = shared.stopping() => {}
             },
             Err(error) => error!(%error, "the gateway cannot listen"),
@@ -194,5 +206,46 @@ impl Drop for Gateway {
             thread.join().unwrap_or_else(|_| error!("a thread of the gateway panicked"));
         }
         audit::log_total();
+    }
+}
+
+/// Checks a running gateway from another thread, for its heartbeats and its admin port. See [`Gateway::monitor`].
+#[derive(Clone, Debug)]
+pub struct Monitor {
+    shared: Arc<Shared>,
+    runtimes: Vec<Handle>,
+}
+
+impl Monitor {
+    /// Returns when the certificate or an intermediate expires, in seconds since 1970.
+    pub fn certificate_expires_s(&self) -> Option<u64> {
+        self.shared.certificate.as_ref().and_then(Certificate::expires_s)
+    }
+
+    /// Returns why clients reject the certificate now.
+    pub fn certificate_fault(&self) -> Option<String> {
+        self.shared.certificate_fault()
+    }
+
+    /// Returns why the gateway would fail requests even in a healthy cluster, apart from its certificate.
+    pub async fn fault(&self) -> Option<&'static str> {
+        let tasks = self.runtimes.iter().map(|runtime| runtime.spawn(async {}));
+        if !matches!(timeout(RESPOND_WITHIN, try_join_all(tasks)).await, Ok(Ok(_))) {
+            return Some("one of its threads does not respond");
+        }
+        self.shared.keys.check_usable().is_err().then_some("it cannot confirm the client keys at the control plane")
+    }
+}
+
+/// Gives each new connection to the thread that has the fewest.
+async fn accept(listener: tokio::net::TcpListener, workers: Vec<mpsc::UnboundedSender<Accepted>>) {
+    let workers: Vec<_> = workers.into_iter().map(|worker| (worker, Arc::new(()))).collect();
+    let connections = memory::Budget::current().bytes.saturating_sub(BUDGET_BASE_BYTES) / BUDGET_BYTES_PER_CONNECTION;
+    let acceptor = Acceptor::new(listener, connections.clamp(CONNECTIONS_MIN, CONNECTIONS_MAX) as usize, RETRY_AFTER);
+    loop {
+        let connection = acceptor.accept().await;
+        let (worker, count) =
+            workers.iter().min_by_key(|(_, count)| Arc::strong_count(count)).expect("there is a worker");
+        worker.send(Accepted { connection, thread_count: Arc::clone(count) }).ok();
     }
 }

@@ -14,7 +14,7 @@ use tokio::{
 };
 use tracing::debug;
 
-use super::{Shared, accept::Accepted, budget::Budget, metrics::ThreadMetrics};
+use super::{Shared, budget::Budget, metrics::ThreadMetrics};
 use crate::{
     access_log::Unsent,
     api,
@@ -39,6 +39,12 @@ pub(crate) struct Worker {
     /// This thread's share of the pinned bytes.
     pub(crate) pins: Budget,
     metrics: Option<Arc<Mutex<ThreadMetrics>>>,
+}
+
+pub(super) struct Accepted {
+    pub(super) connection: Connection,
+    /// Counts the connection for its thread, until it is dropped.
+    pub(super) thread_count: Arc<()>,
 }
 
 impl Worker {

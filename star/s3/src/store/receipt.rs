@@ -3,7 +3,7 @@
 use star_client::Attributes;
 use star_core::planted::is_planted;
 
-use super::{Bucket, History, NULL_VERSION, Name, Object, Store, encode};
+use super::{Bucket, Name, Object, Store, encode};
 use crate::{
     error::Result,
     http::{conditions::Preconditions, text::hex},
@@ -50,15 +50,6 @@ impl ReceiptHasher {
 
     pub(crate) fn finish(self) -> String {
         self.prefix + &hex(&self.hasher.finalize().as_bytes()[..HASH_BYTES])
-    }
-}
-
-impl History<'_> {
-    /// Returns the key's object if it has this receipt, with the version id that its write has returned.
-    pub(super) fn find_attempt(&self, receipt: &str) -> Option<Object> {
-        let mut object = self.object.as_ref().filter(|object| object.has_receipt(receipt))?.clone();
-        object.meta.version_id = Some(self.newest()?.id.clone()).filter(|id| id != NULL_VERSION);
-        Some(object)
     }
 }
 

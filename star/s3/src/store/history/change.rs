@@ -5,11 +5,7 @@ use star_client::Version;
 use super::{History, index::Head, publish::crash_point, removals::Pending};
 use crate::{
     error::{Result, S3Error},
-    store::{
-        Backoff, Bucket, Changes, Entry, Name, Space, Store, Usage,
-        import::copied,
-        versions::{is_published, unless_marker},
-    },
+    store::{Backoff, Bucket, Changes, Entry, Name, Space, Store, Usage, import::copied},
 };
 
 /// What a request wants to change. Updated and removed entries come from the same [`History`].
@@ -46,7 +42,7 @@ pub(super) struct Plan {
     pub(super) updated: Vec<Entry>,
     pub(super) removed: Vec<Entry>,
     /// The unrecorded entry, if the change removes it.
-    discarded: Option<Entry>,
+    pub(super) discarded: Option<Entry>,
     /// The newest recorded entry afterwards.
     pub(super) newest: Option<Entry>,
     /// The version of the key's object, or 0, if the change must replace it.
@@ -91,7 +87,7 @@ impl Store {
             // The move needs space, so a change that only frees space does not try it.
             let grows = !change.added.is_empty() || change.space == Space::Ordinary;
             let moves_inline = grows && !before.head.inline.is_empty();
-            let pending = before.pending_removals(&change);
+            let pending = Pending::of(&before, &change);
             if !pending.is_covered_by(&recorded) {
                 Box::pin(self.record_removals(name, &pending)).await?;
                 recorded = pending;
@@ -139,95 +135,5 @@ impl Store {
             Ok(())
         };
         Box::pin(complete).await.map_err(S3Error::into_server_error)
-    }
-}
-
-impl History<'_> {
-    /// Writes the history record with an intent. Returns `None` if the history is outdated.
-    pub(in crate::store) async fn commit(&self, change: Change) -> Result<Option<(Version, Box<Head>)>> {
-        let Self { store, name, revision, .. } = *self;
-        let space = change.space;
-        if revision == Version(0) && self.object.is_some() {
-            // "Still absent" would not show that the object was recorded and deleted meanwhile.
-            return store.write_record(&name.history(), &Head::of_new_key(), revision, space).await.map(|_| None);
-        }
-        let mut plan = self.plan(change).await?;
-        if let Some(stored) = unless_marker(plan.newest.as_ref()).filter(|newest| !plan.added.contains(newest))
-            && plan.expected.is_some()
-            && let Err(error) = store.check_publishable(name, stored).await
-        {
-            return if self.is_current().await? { Err(error) } else { Ok(None) };
-        }
-        let mut copy = None;
-        let mut contents = plan.added.iter_mut().filter_map(|entry| entry.content.as_mut());
-        if let Some((content, object)) = contents.find(|content| content.id.is_none()).zip(self.object.clone()) {
-            object.check_size()?;
-            let Some(staged) = store.stage_copy(name, name.as_str(), &object).await? else { return Ok(None) };
-            content.id = Some(store.store_content(name, &staged, object, space).await?);
-            copy.clone_from(&content.id);
-            if let Some(newest) = plan.newest.as_mut().and_then(|newest| newest.content.as_mut()) {
-                newest.id = newest.id.take().or(copy.clone());
-            }
-        }
-        let written = self.write_intent(&plan, space).await;
-        let is_unapplied = written.as_ref().map_or_else(S3Error::is_refusal, Option::is_none);
-        if let Some(id) = copy.filter(|_| is_unapplied) {
-            store.client.delete_many(&[name.content(&id)]).await?;
-        }
-        written
-    }
-
-    async fn write_intent(&self, plan: &Plan, space: Space) -> Result<Option<(Version, Box<Head>)>> {
-        let Self { store, name, revision, .. } = *self;
-        if self.unrecorded.is_some() && (plan.expected.is_some() || plan.newest.is_none() || self.object.is_none()) {
-            self.forget_first_seen().await?;
-        }
-        let head = Box::new(Head::after(self, plan).await?);
-        Ok(store.write_record(&name.history(), &head, revision, space).await?.map(|revision| (revision, head)))
-    }
-
-    async fn plan(&self, change: Change) -> Result<Plan> {
-        let Change { added, updated, removed, records_unrecorded, mut keeps_object, .. } = change;
-        let mut plan = Plan { added, updated, removed, ..Plan::default() };
-        if let Some(unrecorded) = &self.unrecorded {
-            let take = |entries: &mut Vec<Entry>| {
-                entries
-                    .iter()
-                    .position(|entry| entry.position == unrecorded.position)
-                    .map(|index| entries.remove(index))
-            };
-            plan.discarded = take(&mut plan.removed);
-            let relabeled = take(&mut plan.updated);
-            let is_replaced = plan.added.iter().any(|entry| entry.position > unrecorded.position);
-            // A marker's id depends on the revision.
-            let is_marker = unrecorded.content.is_none();
-            let must_record = records_unrecorded || relabeled.is_some() || is_replaced || is_marker;
-            if plan.discarded.is_none() && must_record {
-                let mut entry = relabeled.unwrap_or_else(|| unrecorded.clone());
-                entry.added_ms = self.first_seen_ms().await?.unwrap_or(entry.added_ms);
-                plan.added.push(entry);
-            } else if plan.discarded.is_none() {
-                keeps_object = true;
-            }
-        }
-        let surviving = self.newest_except(&plan.removed).await?;
-        // Of equal positions, the last counts.
-        plan.newest = surviving.iter().chain(&plan.updated).chain(&plan.added).max_by_key(|it| it.position).cloned();
-        let is_stored = unless_marker(plan.newest.as_ref()).is_none_or(|newest| newest.content_id().is_some());
-        let is_unchanged = is_stored && is_published(plan.newest.as_ref(), self.object.as_ref());
-        if !keeps_object && !is_unchanged {
-            plan.expected = Some(self.object.as_ref().map_or(Version(0), |object| object.info.version));
-        }
-        Ok(plan)
-    }
-
-    /// Returns the newest recorded entry that is not among `removed`.
-    async fn newest_except(&self, removed: &[Entry]) -> Result<Option<Entry>> {
-        let stays = |entry: &Entry| removed.iter().all(|gone| gone.position != entry.position);
-        let Some(newest) = self.newest_recorded() else { return Ok(None) };
-        if stays(newest) {
-            return Ok(Some(newest.clone()));
-        }
-        Ok(self.below(newest.position, removed.len()).await?.into_iter().find(stays))
     }
 }

@@ -1,4 +1,4 @@
-//! Reads the versions of a key.
+//! The versions of a key.
 //!
 //! A compare-and-set of the key's history record decides a change, and leaves an intent. Whoever finds the intent completes the change, and
 //! then removes the intent. So a gateway may stop at any step, and nobody waits for it.
@@ -7,21 +7,22 @@ mod alias;
 mod change;
 pub(super) mod index;
 pub(super) mod inline;
-mod native;
 mod publish;
 pub(super) mod removals;
 
-use star_client::Version;
+use serde::{Deserialize, Serialize};
+use star_client::{Condition, Version};
+use star_core::planted::is_planted;
 
 pub(crate) use self::change::Change;
-use self::index::Head;
+use self::{change::Plan, index::Head};
 use super::{
-    Backoff, Entry, NULL_VERSION, Name, Object, Position, Store, decode,
+    Backoff, Bucket, Entry, FormatTwo, NULL_VERSION, Name, Object, Position, Space, Store, decode,
     format::is_numbered,
     migrate,
-    versions::{is_published, require_content},
+    versions::{is_published, require_content, unless_marker},
 };
-use crate::error::Result;
+use crate::error::{Code, Result, S3Error};
 
 /// A key's state at one moment at which no change was in progress.
 ///
@@ -40,6 +41,20 @@ pub(crate) struct History<'a> {
     pub(super) time: star_core::time::ClusterTime,
 }
 
+/// When a lifecycle scan first saw an unrecorded object above recorded versions.
+///
+/// Servers do not record the changes of native clients as versions. The object's own time may be that of a file. Recording the object
+/// would rewrite it, which ends its lifetime and fails its writer's compare-and-set.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct FirstSeen {
+    format: FormatTwo,
+    since_ms: u64,
+    /// While either is unchanged, no recorded version has been current.
+    revision: Version,
+    object_version: Version,
+}
+
 impl Store {
     pub(crate) async fn history<'a>(&'a self, name: &'a Name) -> Result<History<'a>> {
         let key = name.history();
@@ -51,7 +66,7 @@ impl Store {
                 Some(old) => (old.version, Box::pin(migrate::read_list(self, name, old.version, &old.value)).await?),
                 None => (Version(0), Head::of_new_key()),
             };
-            if head.intent.is_some() && !star_core::planted::is_planted("drop-intent") {
+            if head.intent.is_some() && !is_planted("drop-intent") {
                 // The entries stay inline if their records do not fit.
                 if let Err(error) = Box::pin(head.complete(self, name, revision)).await
                     && (!error.is_no_space || self.has_revision(name, revision).await?)
@@ -73,6 +88,23 @@ impl Store {
 
     pub(super) async fn has_revision(&self, name: &Name, revision: Version) -> Result<bool> {
         Ok(self.client.stat(&name.history()).await?.unwrap_or_default().version == revision)
+    }
+
+    /// Like [`Self::history`], but first records a native delete, so that its marker keeps its time.
+    pub(crate) async fn dated_history<'a>(&'a self, bucket: &Bucket, name: &'a Name) -> Result<History<'a>> {
+        let history = self.history(name).await?;
+        if !history.has_native_delete() || is_planted("native-change-stays-young") {
+            return Ok(history);
+        }
+        let record = async |history: &History<'_>| {
+            let change = Change { records_unrecorded: history.has_native_delete(), ..Change::freeing_space() };
+            Ok((change, ()))
+        };
+        // A listing must work on a cluster that accepts no write.
+        if let Err(error) = Box::pin(self.change_versions(bucket, name, record)).await {
+            tracing::debug!(key = name.as_str(), %error, "cannot record a native delete");
+        }
+        self.history(name).await
     }
 }
 
@@ -175,5 +207,181 @@ impl History<'_> {
             _ => object.unrecorded_id(),
         };
         Ok(Some(self.next_entry(Some(&id)).with_content(None, object)))
+    }
+
+    /// Returns the `version-id-marker` by which a listing continues below an entry.
+    pub(super) fn marker_for(&self, entry: &Entry) -> String {
+        // A write moves the id `null` to the top, and a native write leaves nothing of an unrecorded id.
+        let is_unstable = entry.id == NULL_VERSION || self.unrecorded.as_ref() == Some(entry);
+        if !is_unstable || self.count() == 1 {
+            return entry.id.clone();
+        }
+        // The position of an unrecorded entry differs between reads.
+        self.newest_recorded().map_or(Position::MIN, |newest| newest.position.just_above()).min(entry.position).id()
+    }
+
+    /// Returns the position below which a listing continues. The marker's version may be deleted.
+    pub(super) async fn position_of_marker(&self, id: &str) -> Result<Position> {
+        if let Some(entry) = self.find(id).await? {
+            return Ok(entry.position);
+        }
+        if is_planted("restart-listing") {
+            return Ok(Position::MAX);
+        }
+        if let Some((_, position)) = self.head.inline.retired().iter().find(|(retired, _)| retired == id) {
+            return Ok(*position);
+        }
+        if let Some(position) = self.store.alias(self.name, id).await? {
+            return Ok(Box::pin(migrate::position_of_deleted(self, self.store, id)).await?.unwrap_or(position));
+        }
+        // Without an alias, `null` was the key's only version.
+        let is_last = id == NULL_VERSION && self.head.inline.is_empty() || self.head.count == 0;
+        Position::of_id(id).or(is_last.then_some(Position::MIN)).ok_or_else(|| {
+            Code::InvalidArgument
+                .because("the version in version-id-marker is unknown. List the key again from its start")
+        })
+    }
+
+    /// Returns the version of the unrecorded object, if it makes recorded versions noncurrent.
+    fn replacing_object(&self) -> Option<Version> {
+        let replaces = self.unrecorded.is_some() && self.head.count > 0;
+        self.object.as_ref().filter(|_| replaces).map(|object| object.info.version)
+    }
+
+    fn still_holds(&self, seen: &FirstSeen) -> bool {
+        seen.revision == self.revision || self.replacing_object() == Some(seen.object_version)
+    }
+
+    /// Dates an unrecorded object by the first call that has seen it, or one of its unrecorded predecessors.
+    pub(crate) async fn date_native_write(&mut self) -> Result<()> {
+        let Some(object_version) = self.replacing_object() else { return Ok(()) };
+        let key = self.name.first_seen();
+        let stored = self.store.read_record::<FirstSeen>(&key).await?;
+        let expected = stored.as_ref().map_or(Version(0), |(version, _)| *version);
+        let earlier = stored.map(|(_, seen)| seen).filter(|seen| self.still_holds(seen));
+        let since_ms = earlier.as_ref().map_or(self.time.now_ms, |seen| seen.since_ms);
+        let seen = FirstSeen { format: FormatTwo, since_ms, revision: self.revision, object_version };
+        if earlier.as_ref() != Some(&seen) && !is_planted("native-change-stays-young") {
+            self.store.write_record(&key, &seen, expected, Space::Reserve).await?;
+        }
+        self.unrecorded.iter_mut().for_each(|entry| entry.added_ms = since_ms);
+        Ok(())
+    }
+
+    /// Returns when a scan first saw the unrecorded object.
+    pub(super) async fn first_seen_ms(&self) -> Result<Option<u64>> {
+        if self.replacing_object().is_none() {
+            return Ok(None);
+        }
+        let stored = self.store.read_record::<FirstSeen>(&self.name.first_seen()).await?;
+        Ok(stored.filter(|(_, seen)| self.still_holds(seen)).map(|(_, seen)| seen.since_ms))
+    }
+
+    async fn forget_first_seen(&self) -> Result<()> {
+        let key = self.name.first_seen();
+        if self.store.client.stat(&key).await?.is_some() {
+            self.store.client.delete(&key, Condition::Always).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns whether a native client has deleted the object since the last change.
+    fn has_native_delete(&self) -> bool {
+        self.object.is_none() && (self.unrecorded.is_some() || self.count() == 0 && !self.is_new())
+    }
+
+    /// Writes the history record with an intent. Returns `None` if the history is outdated.
+    pub(super) async fn commit(&self, change: Change) -> Result<Option<(Version, Box<Head>)>> {
+        let Self { store, name, revision, .. } = *self;
+        let space = change.space;
+        if revision == Version(0) && self.object.is_some() {
+            // "Still absent" would not show that the object was recorded and deleted meanwhile.
+            return store.write_record(&name.history(), &Head::of_new_key(), revision, space).await.map(|_| None);
+        }
+        let mut plan = self.plan(change).await?;
+        if let Some(stored) = unless_marker(plan.newest.as_ref()).filter(|newest| !plan.added.contains(newest))
+            && plan.expected.is_some()
+            && let Err(error) = store.check_publishable(name, stored).await
+        {
+            return if self.is_current().await? { Err(error) } else { Ok(None) };
+        }
+        let mut copy = None;
+        let mut contents = plan.added.iter_mut().filter_map(|entry| entry.content.as_mut());
+        if let Some((content, object)) = contents.find(|content| content.id.is_none()).zip(self.object.clone()) {
+            object.check_size()?;
+            let Some(staged) = store.stage_copy(name, name.as_str(), &object).await? else { return Ok(None) };
+            content.id = Some(store.store_content(name, &staged, object, space).await?);
+            copy.clone_from(&content.id);
+            if let Some(newest) = plan.newest.as_mut().and_then(|newest| newest.content.as_mut()) {
+                newest.id = newest.id.take().or(copy.clone());
+            }
+        }
+        let written = self.write_intent(&plan, space).await;
+        let is_unapplied = written.as_ref().map_or_else(S3Error::is_refusal, Option::is_none);
+        if let Some(id) = copy.filter(|_| is_unapplied) {
+            store.client.delete_many(&[name.content(&id)]).await?;
+        }
+        written
+    }
+
+    async fn write_intent(&self, plan: &Plan, space: Space) -> Result<Option<(Version, Box<Head>)>> {
+        let Self { store, name, revision, .. } = *self;
+        if self.unrecorded.is_some() && (plan.expected.is_some() || plan.newest.is_none() || self.object.is_none()) {
+            self.forget_first_seen().await?;
+        }
+        let head = Box::new(Head::after(self, plan).await?);
+        Ok(store.write_record(&name.history(), &head, revision, space).await?.map(|revision| (revision, head)))
+    }
+
+    async fn plan(&self, change: Change) -> Result<Plan> {
+        let Change { added, updated, removed, records_unrecorded, mut keeps_object, .. } = change;
+        let mut plan = Plan { added, updated, removed, ..Plan::default() };
+        if let Some(unrecorded) = &self.unrecorded {
+            let take = |entries: &mut Vec<Entry>| {
+                entries
+                    .iter()
+                    .position(|entry| entry.position == unrecorded.position)
+                    .map(|index| entries.remove(index))
+            };
+            plan.discarded = take(&mut plan.removed);
+            let relabeled = take(&mut plan.updated);
+            let is_replaced = plan.added.iter().any(|entry| entry.position > unrecorded.position);
+            // A marker's id depends on the revision.
+            let is_marker = unrecorded.content.is_none();
+            let must_record = records_unrecorded || relabeled.is_some() || is_replaced || is_marker;
+            if plan.discarded.is_none() && must_record {
+                let mut entry = relabeled.unwrap_or_else(|| unrecorded.clone());
+                entry.added_ms = self.first_seen_ms().await?.unwrap_or(entry.added_ms);
+                plan.added.push(entry);
+            } else if plan.discarded.is_none() {
+                keeps_object = true;
+            }
+        }
+        let surviving = self.newest_except(&plan.removed).await?;
+        // Of equal positions, the last counts.
+        plan.newest = surviving.iter().chain(&plan.updated).chain(&plan.added).max_by_key(|it| it.position).cloned();
+        let is_stored = unless_marker(plan.newest.as_ref()).is_none_or(|newest| newest.content_id().is_some());
+        let is_unchanged = is_stored && is_published(plan.newest.as_ref(), self.object.as_ref());
+        if !keeps_object && !is_unchanged {
+            plan.expected = Some(self.object.as_ref().map_or(Version(0), |object| object.info.version));
+        }
+        Ok(plan)
+    }
+
+    /// Returns the newest recorded entry that is not among `removed`.
+    async fn newest_except(&self, removed: &[Entry]) -> Result<Option<Entry>> {
+        let stays = |entry: &Entry| removed.iter().all(|gone| gone.position != entry.position);
+        let Some(newest) = self.newest_recorded() else { return Ok(None) };
+        if stays(newest) {
+            return Ok(Some(newest.clone()));
+        }
+        Ok(self.below(newest.position, removed.len()).await?.into_iter().find(stays))
+    }
+
+    /// Returns the key's object if it has this receipt, with the version id that its write has returned.
+    pub(super) fn find_attempt(&self, receipt: &str) -> Option<Object> {
+        let mut object = self.object.as_ref().filter(|object| object.has_receipt(receipt))?.clone();
+        object.meta.version_id = Some(self.newest()?.id.clone()).filter(|id| id != NULL_VERSION);
+        Some(object)
     }
 }

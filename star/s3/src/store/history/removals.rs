@@ -57,27 +57,17 @@ pub(super) struct Pending {
 }
 
 impl Pending {
-    /// Returns whether it has nothing that an `earlier` attempt has not recorded.
-    pub(super) fn is_covered_by(&self, earlier: &Self) -> bool {
-        let position = |removal: &Removal| removal.position;
-        self.removals.is_empty()
-            || self.leaves_no_entry == earlier.leaves_no_entry
-                && self.removals.iter().map(position).eq(earlier.removals.iter().map(position))
-    }
-}
-
-impl History<'_> {
-    pub(super) fn pending_removals(&self, change: &Change) -> Pending {
+    pub(super) fn of(history: &History<'_>, change: &Change) -> Self {
         if change.removed.is_empty() || change.is_undo {
-            return Pending::default();
+            return Self::default();
         }
         // A restore discards an object that is only a copy of a version, and an import replaces a version under its id.
-        let is_copy = self.object.as_ref().is_some_and(|object| object.meta.content_id.is_some());
+        let is_copy = history.object.as_ref().is_some_and(|object| object.meta.content_id.is_some());
         let lost = change.removed.iter().filter(|old| {
             let is_replaced = old.id != NULL_VERSION && change.added.iter().any(|new| new.id == old.id);
-            !(is_replaced || is_copy && self.unrecorded.as_ref() == Some(*old))
+            !(is_replaced || is_copy && history.unrecorded.as_ref() == Some(*old))
         });
-        let until_ms = self.time.now_ms;
+        let until_ms = history.time.now_ms;
         let removals = lost.map(|old| Removal {
             kind: if old.content.is_some() { Removed::Version } else { Removed::Marker },
             position: old.position,
@@ -87,9 +77,17 @@ impl History<'_> {
         });
         // An object that stays unrecorded does not count, because a native delete would leave the record behind.
         let has_unrecorded_object =
-            self.unrecorded.as_ref().is_some_and(|entry| entry.content.is_some() && !change.removed.contains(entry));
+            history.unrecorded.as_ref().is_some_and(|entry| entry.content.is_some() && !change.removed.contains(entry));
         let gone = change.removed.len() as u64 + u64::from(has_unrecorded_object);
-        Pending { removals: removals.collect(), leaves_no_entry: change.added.is_empty() && self.count() <= gone }
+        Self { removals: removals.collect(), leaves_no_entry: change.added.is_empty() && history.count() <= gone }
+    }
+
+    /// Returns whether it has nothing that an `earlier` attempt has not recorded.
+    pub(super) fn is_covered_by(&self, earlier: &Self) -> bool {
+        let position = |removal: &Removal| removal.position;
+        self.removals.is_empty()
+            || self.leaves_no_entry == earlier.leaves_no_entry
+                && self.removals.iter().map(position).eq(earlier.removals.iter().map(position))
     }
 }
 

@@ -5,28 +5,28 @@
 //! The delete of a bucket replaces the records of its versions by one mark.
 
 use star_client::{Condition, ErrorCode, StarClient, WriteOptions};
-use star_core::{object::SYSTEM_PREFIX, planted::is_planted};
+use star_core::object::SYSTEM_PREFIX;
 
-use super::{Result, SOURCE, Target, Version};
+use super::{SOURCE, Version};
 use crate::{
     error,
     store::{Bucket, Entry, NULL_VERSION, Name, Object, Space, position::hash},
 };
 
 /// The value of a bucket's record after the bucket's deletion. Before, it is empty.
-const DELETED: &str = "deleted";
+pub(super) const DELETED: &str = "deleted";
 
-struct Record {
-    key: String,
+pub(super) struct Record {
+    pub(super) key: String,
     value: String,
 }
 
 impl Record {
-    fn of_bucket(bucket: &str, value: &str) -> Self {
+    pub(super) fn of_bucket(bucket: &str, value: &str) -> Self {
         Self { key: format!("{SYSTEM_PREFIX}#imported/{bucket}"), value: value.to_owned() }
     }
 
-    fn of_version(bucket: &str, key: &str, version: &Version) -> Self {
+    pub(super) fn of_version(bucket: &str, key: &str, version: &Version) -> Self {
         let mut record = Self::of_bucket(bucket, "");
         record.key = format!("{}/{:032x}", record.key, hash(&format!("{key}\0{}", version.id)));
         // This tells a version from a later one with its id. A header has the time in seconds, and that of a marker may vary.
@@ -36,11 +36,11 @@ impl Record {
         record
     }
 
-    async fn exists(&self, client: &StarClient) -> error::Result<bool> {
+    pub(super) async fn exists(&self, client: &StarClient) -> error::Result<bool> {
         Ok(client.get(&self.key).await?.is_some_and(|found| found.value == self.value.as_bytes()))
     }
 
-    async fn write(self, client: &StarClient, space: Space) -> error::Result<()> {
+    pub(super) async fn write(self, client: &StarClient, space: Space) -> error::Result<()> {
         if !self.exists(client).await? {
             client.put(&self.key, self.value, space.apply(WriteOptions::default()), Condition::Always).await?;
         }
@@ -79,45 +79,4 @@ pub(in crate::store) async fn record_deleted_bucket(client: &StarClient, bucket:
         client.delete_prefix(&versions).await?;
     }
     Ok(())
-}
-
-impl Target {
-    async fn write_record(&self, record: Record) -> Result<()> {
-        if !self.is_dry_run {
-            record.write(&self.store.client, Space::Ordinary).await?;
-        }
-        Ok(())
-    }
-
-    /// Returns whether an import has written to a bucket of this name, which was then deleted. Another may have its name now.
-    pub async fn is_deleted(&self) -> Result<bool> {
-        let Some(found) = self.store.client.get(&Record::of_bucket(&self.name, "").key).await? else {
-            return Ok(false);
-        };
-        Ok(found.value == DELETED.as_bytes() || self.store.find_bucket(&self.name).await?.is_none())
-    }
-
-    pub(super) async fn record_bucket(&self) -> Result<()> {
-        self.write_record(Record::of_bucket(&self.name, "")).await
-    }
-
-    /// Returns whether Star has had this version. If it is missing now, a client or a lifecycle rule has deleted it.
-    pub async fn was_copied(&self, key: &str, version: &Version) -> Result<bool> {
-        Ok(Record::of_version(&self.name, key, version).exists(&self.store.client).await?)
-    }
-
-    /// Records that Star has a version.
-    pub async fn record_copied(&self, key: &str, version: &Version) -> Result<()> {
-        if is_planted("import-omits-records") {
-            return Ok(());
-        }
-        self.write_record(Record::of_version(&self.name, key, version)).await
-    }
-
-    pub(super) async fn forget_copied(&self, key: &str, version: &Version) -> Result<()> {
-        if !self.is_dry_run {
-            self.store.client.delete(&Record::of_version(&self.name, key, version).key, Condition::Always).await?;
-        }
-        Ok(())
-    }
 }
