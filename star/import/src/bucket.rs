@@ -1,15 +1,50 @@
 //! Imports one bucket: runs a concurrent job for each key, and reports what remains different.
+//!
+//! A job also handles the versions that a listing does not show: the source has deleted them, or hides them.
 
 use std::{
     cell::{Cell, RefCell},
     collections::BTreeSet,
+    rc::Rc,
 };
 
-use futures_util::{StreamExt, TryStreamExt, stream};
-use star_s3::import::{SourceId, Target};
+use futures_util::{
+    StreamExt, TryStreamExt,
+    future::{join_all, try_join_all},
+    stream,
+};
+use star_s3::import::{Cursor, Description, Prepared, Refreshed, Slot, SourceId, State, Target, Version};
 use tokio::sync::mpsc;
 
-use crate::{Error, Event, Failure, Import, Problem, ProblemKind, Result, Setting};
+use crate::{
+    Error, Event, Failure, Import, Problem, ProblemKind, Result, Setting, download,
+    job::{Added, Job, Reason, has_same_content},
+    settings,
+    source::{Listed, Listing, NULL_ID, SourceObject, header},
+    walk,
+};
+
+/// The most versions that are compared with Star at once.
+const COMPARED_VERSIONS_MAX: usize = 1000;
+/// The limits of the versions that become visible in one step. An interrupted run downloads an unfinished batch again.
+const BATCH_VERSIONS_MAX: usize = 100;
+const BATCH_BYTES: u64 = 64 << 20;
+/// How often an object without versions is read while it keeps changing.
+const ATTEMPTS_MAX: u32 = 3;
+
+const ACLS_DISABLED: &str = "the source has public ACLs, which take no effect while the bucket's ACLs are disabled. \
+    Enable them with PutBucketOwnershipControls, and import again";
+
+/// What has become of a listed version.
+enum Outcome {
+    /// It is downloaded, and not visible yet.
+    Ready(Box<Prepared>),
+    Copied,
+    Unchanged,
+    Updated,
+    Vanished,
+    Reported,
+}
 
 pub(crate) struct BucketImport<'a> {
     pub(crate) import: &'a Import<'a>,
@@ -54,23 +89,23 @@ impl<'a> BucketImport<'a> {
             self.report_deleted_in_star(None, None);
             return Ok(());
         }
-        if !Box::pin(self.create()).await? {
+        if !Box::pin(settings::create_bucket(self)).await? {
             return Ok(());
         }
-        Box::pin(self.copy_first_settings()).await?;
+        Box::pin(settings::copy_first(self)).await?;
         if self.is_exposed.get() {
             let message = "no object is copied, because a listed setting may give more access in Star than at the source. \
                 Resolve or accept that difference, and import again";
             self.warn("exposed", message);
             self.has_gaps.set(true);
-            return Box::pin(self.copy_last_settings()).await;
+            return Box::pin(settings::copy_last(self)).await;
         }
         let before = self.import.summary().unaccounted();
         let (sender, mut receiver) = mpsc::channel(self.import.options.parallel);
         let jobs = stream::poll_fn(|context| receiver.poll_recv(context)).map(Ok);
         let work = jobs.try_for_each_concurrent(self.import.options.parallel, |job| Box::pin(self.run_job(job)));
         // After a failed listing, the jobs that have begun still finish.
-        let (listed, ()) = tokio::try_join!(async { Ok(Box::pin(self.walk(sender)).await) }, work)?;
+        let (listed, ()) = tokio::try_join!(async { Ok(Box::pin(walk::run(self, sender)).await) }, work)?;
         let missing = self.import.summary().unaccounted() - before;
         if listed.is_err() {
             self.import.count(|summary| summary.reported += missing.max(0) as u64);
@@ -83,7 +118,7 @@ impl<'a> BucketImport<'a> {
             self.has_gaps.set(true);
         }
         listed?;
-        Box::pin(self.copy_last_settings()).await
+        Box::pin(settings::copy_last(self)).await
     }
 
     pub(crate) fn is_skipped(&self, setting: Setting) -> bool {
@@ -107,7 +142,7 @@ impl<'a> BucketImport<'a> {
     }
 
     /// Reports a version, or else the bucket, that was deleted in Star after its import. Returns `false` if that is accepted.
-    pub(crate) fn report_deleted_in_star(&self, key: Option<&str>, version_id: Option<&str>) -> bool {
+    fn report_deleted_in_star(&self, key: Option<&str>, version_id: Option<&str>) -> bool {
         if self.is_skipped(Setting::DeletedInStar) {
             return false;
         }
@@ -154,6 +189,414 @@ impl<'a> BucketImport<'a> {
         self.import.count(|summary| summary.problems += 1);
         (self.import.on_event)(Event::Problem(problem));
     }
+
+    /// Fails only if the run must end.
+    async fn run_job(&self, mut job: Job) -> Result<()> {
+        let start = match &mut job.newer {
+            Some(receiver) => receiver.await.ok(),
+            None => Some(Cursor::START),
+        };
+        // Without a start, the job with the newer versions has reported why it failed.
+        if let Some(start) = start {
+            match self.import_key(&mut job, start).await {
+                Ok(next) => {
+                    if let Some(sender) = job.older {
+                        sender.send(next).ok();
+                    }
+                    return Ok(());
+                }
+                Err(failure) => self.report_failure(Some(&job.key), None, failure)?,
+            }
+        }
+        self.import.count(|summary| summary.reported += job.pending);
+        Ok(())
+    }
+
+    /// Returns where older versions continue.
+    async fn import_key(&self, job: &mut Job, start: Cursor) -> Result<Cursor> {
+        match job.reason {
+            Reason::Directory => Box::pin(self.check_directory(job)).await?,
+            Reason::Named | Reason::Gap => Box::pin(self.look_up(job)).await?,
+            Reason::InStar => Box::pin(self.look_up_imported(job)).await?,
+            Reason::Listed => {}
+        }
+        if job.reason == Reason::Listed && self.is_versioned.get() && job.newer.is_none() && !job.begins_with_current()
+        {
+            let served = Box::pin(self.import.source.stat(self.name, &job.key, None)).await?;
+            if !job.make_current(served.as_ref()) {
+                return Err(Failure::NoCurrent);
+            }
+        }
+        let mut next = start;
+        for first in (0..job.rows.len()).step_by(COMPARED_VERSIONS_MAX) {
+            let versions =
+                job.rows[first..].iter().take(COMPARED_VERSIONS_MAX).map(|row| row.version.clone()).collect();
+            next = self.copy_versions(job, versions, next).await?;
+        }
+        if job.has_others {
+            let end = if job.older.is_some() { next } else { Cursor::END };
+            Box::pin(self.find_deleted(job, start, end)).await?;
+        }
+        Ok(next)
+    }
+
+    /// Returns where older versions continue.
+    async fn copy_versions(&self, job: &mut Job, mut versions: Vec<Version>, start: Cursor) -> Result<Cursor> {
+        let mut attempts = 0;
+        loop {
+            attempts += 1;
+            let comparison = self.target.compare(&job.key, versions, start).await?;
+            job.has_others |= comparison.has_others;
+            let may_retry = !self.is_versioned.get() && attempts < ATTEMPTS_MAX && comparison.slots.len() == 1;
+            let mut is_changed = false;
+            let mut rest = &comparison.slots[..];
+            while !rest.is_empty() {
+                let (batch, later) = split_batch(rest);
+                is_changed |= self.copy_batch(job, batch, may_retry).await?;
+                rest = later;
+            }
+            if !is_changed {
+                return Ok(comparison.next);
+            }
+            // Only a listing has the time in milliseconds.
+            let current = match self.list_key(&job.key).await?.pop() {
+                Some(row) => Some(row.version),
+                None => self.served(&job.key, None).await?,
+            };
+            let Some(current) = current else {
+                self.settle(job, &comparison.slots[0].version, &Outcome::Vanished);
+                return Ok(comparison.next);
+            };
+            versions = vec![current];
+        }
+    }
+
+    /// Returns whether a version has changed at the source, if it `may_retry`. Otherwise that is a problem.
+    async fn copy_batch(&self, job: &mut Job, slots: &[Slot], may_retry: bool) -> Result<bool> {
+        let results = join_all(slots.iter().map(|slot| self.prepare(&job.key, slot))).await;
+        let (mut prepared, mut copied) = (Vec::new(), Vec::new());
+        let mut listed_again = None;
+        let mut is_changed = false;
+        for (Slot { version, .. }, mut result) in slots.iter().zip(results) {
+            if result.as_ref().is_err_and(Failure::is_vanished) {
+                if listed_again.is_none() {
+                    listed_again = Some(Box::pin(self.list_again(job, version)).await?);
+                }
+                result = match listed_again.iter().flatten().find(|it| it.id == version.id) {
+                    Some(listed) if listed == version => Err(Failure::Unreadable),
+                    Some(_) => Err(Failure::Changed),
+                    None => Ok(Outcome::Vanished),
+                };
+            }
+            match result {
+                Ok(Outcome::Ready(ready)) => {
+                    prepared.push(*ready);
+                    copied.push(version);
+                }
+                Ok(outcome) => self.settle(job, version, &outcome),
+                Err(Failure::Changed) if may_retry => is_changed = true,
+                Err(failure) => {
+                    self.report_failure(Some(&job.key), Some(&version.id), failure)?;
+                    self.settle(job, version, &Outcome::Reported);
+                }
+            }
+        }
+        self.target.add(&prepared).await?;
+        try_join_all(copied.iter().map(|version| self.target.record_copied(&job.key, version))).await?;
+        copied.into_iter().for_each(|version| self.settle(job, version, &Outcome::Copied));
+        Ok(is_changed)
+    }
+
+    /// Returns the versions that the source lists for a key now. `missing` is one that it has not served.
+    async fn list_again(&self, job: &Job, missing: &Version) -> Result<Vec<Version>> {
+        let mut rows = self.list_key(&job.key).await?;
+        if rows.is_empty() && job.rows.iter().all(|row| row.page.is_empty()) {
+            // No listing has shown this key.
+            return Ok(Vec::from_iter(self.served(&job.key, None).await?));
+        }
+        // A key that the source cannot read may match no prefix either.
+        let row = job.rows.iter().find(|row| row.version.id == missing.id && !row.page.is_empty());
+        if let Some(row) = row.filter(|_| rows.iter().all(|it| it.version.id != missing.id)) {
+            rows.extend(Listing::page_of(&self.import.source, self.name, row, self.is_versioned.get()).await?);
+        }
+        Ok(rows.into_iter().filter(|row| row.key == job.key).map(|row| row.version).collect())
+    }
+
+    /// Accounts for a listed version.
+    fn settle(&self, job: &mut Job, version: &Version, outcome: &Outcome) {
+        job.pending = job.pending.saturating_sub(1);
+        if matches!(outcome, Outcome::Vanished) {
+            // An earlier run may have imported it.
+            job.ids.remove(&version.id);
+            job.has_others = true;
+        }
+        self.import.count(|summary| match outcome {
+            Outcome::Ready(_) | Outcome::Copied => {
+                summary.copied += 1;
+                summary.copied_bytes = summary.copied_bytes.saturating_add(version.size);
+            }
+            Outcome::Unchanged => summary.unchanged += 1,
+            Outcome::Updated => summary.updated += 1,
+            Outcome::Vanished => summary.vanished += 1,
+            Outcome::Reported => summary.reported += 1,
+        });
+    }
+
+    /// Updates a version that Star has, or returns it ready to be added.
+    async fn prepare(&self, key: &str, slot: &Slot) -> Result<Outcome> {
+        let options = &self.import.options;
+        let version = &slot.version;
+        let _permit = self.import.transfers.acquire().await;
+        match &slot.state {
+            State::Conflict(why) => return Err(Failure::Conflict(why.clone())),
+            State::Deleted if self.is_skipped(Setting::DeletedVersions) => return Ok(Outcome::Unchanged),
+            State::Deleted if !options.delete => {
+                self.report_kept(key, &version.id);
+                return Ok(Outcome::Reported);
+            }
+            State::Missing if !options.copy_deleted && self.target.was_copied(key, version).await? => {
+                let is_listed = self.report_deleted_in_star(Some(key), Some(&version.id));
+                return Ok(if is_listed { Outcome::Reported } else { Outcome::Unchanged });
+            }
+            State::Present => {
+                // An interrupted run or an earlier release has left no record.
+                self.target.record_copied(key, version).await?;
+                if let Some(outcome) = Box::pin(self.refresh(key, slot)).await? {
+                    return Ok(outcome);
+                }
+            }
+            _ => {}
+        }
+        Ok(if options.dry_run {
+            Outcome::Copied
+        } else if version.is_marker {
+            Outcome::Ready(Box::new(self.target.prepare_marker(slot)))
+        } else {
+            Outcome::Ready(Box::new(Box::pin(download::run(self, key, slot)).await?))
+        })
+    }
+
+    /// Returns `None` if the version must be copied again.
+    async fn refresh(&self, key: &str, slot: &Slot) -> Result<Option<Outcome>> {
+        let public_acl = slot.imported_public_acl();
+        // Even a quick run must notice that the source has made an object private.
+        if slot.version.is_marker || self.import.options.quick && public_acl.is_none() {
+            return Ok(Some(Outcome::Unchanged));
+        }
+        let object = self.object(key, &slot.version);
+        let headers = object.head().await?;
+        let mut description = Description::from_headers(&headers)?;
+        // Tags or a lock that could not be read must not be removed.
+        if !download::add_labels(self, &object, &headers, &mut description).await? {
+            return Ok(Some(Outcome::Reported));
+        }
+        if self.is_skipped(Setting::Acl) {
+            description.keep_acl(slot);
+            if let Some(name) = public_acl {
+                download::check_kept_acl(self, &object, name).await?;
+            }
+        }
+        Ok(match self.target.refresh(slot, &description).await? {
+            Refreshed::Outdated => None,
+            Refreshed::Updated => Some(Outcome::Updated),
+            Refreshed::Unchanged => Some(Outcome::Unchanged),
+        })
+    }
+
+    /// Returns the version that the source serves under a key, unless that is only a directory.
+    pub(crate) async fn served(&self, key: &str, id: Option<&str>) -> Result<Option<Version>> {
+        let source = &self.import.source;
+        let Some((version, headers)) = Box::pin(source.stat_with_headers(self.name, key, id)).await? else {
+            return Ok(None);
+        };
+        // SeaweedFS serves the folder `a/` as `a` too. It does not list an empty object of the default type as a folder.
+        let may_be_folder = source.is_seaweedfs()
+            && version.size == 0
+            && version.id == NULL_ID
+            && header(&headers, "content-type") == "application/octet-stream";
+        let is_folder = may_be_folder && !self.list_key(&format!("{key}/")).await?.is_empty();
+        Ok((!is_folder && !source.is_directory(key, &headers)).then_some(version))
+    }
+
+    /// Adds the version that the source serves for a key that it does not list.
+    async fn look_up(&self, job: &mut Job) -> Result<()> {
+        match self.served(&job.key, None).await? {
+            Some(version) => self.add_unlisted(job, version).await?,
+            None if job.reason == Reason::Named => {
+                let message = "the source has no such key. Correct the list of keys";
+                self.report(Some(&job.key), None, ProblemKind::Failed, message.to_owned());
+            }
+            None => {}
+        }
+        Ok(())
+    }
+
+    /// Treats an imported key like a named one, if the source still serves it.
+    async fn look_up_imported(&self, job: &mut Job) -> Result<()> {
+        if self.imported_versions(&job.key).await?.is_empty() {
+            return Ok(());
+        }
+        let Some(version) = self.served(&job.key, None).await? else { return Ok(()) };
+        let rows = self.list_key(&job.key).await?;
+        if !self.import.source.is_seaweedfs() {
+            let message =
+                format!("the source has keys that it does not list, such as {:?}. Name new ones with --keys", job.key);
+            self.warn("hidden keys", &message);
+        } else if !rows.is_empty() {
+            // It lists by directory, so a later page has the key.
+            return Ok(());
+        }
+        if rows.is_empty() {
+            return self.add_unlisted(job, version).await;
+        }
+        self.count_listed(rows.len());
+        job.reason = Reason::Listed;
+        rows.into_iter().for_each(|row| self.add_row(job, row));
+        Ok(())
+    }
+
+    /// Returns the newest of a key's imported versions.
+    async fn imported_versions(&self, key: &str) -> Result<Vec<Version>> {
+        Ok(self.target.imported(key, Cursor::START, Cursor::END).await?.0)
+    }
+
+    async fn add_unlisted(&self, job: &mut Job, mut version: Version) -> Result<()> {
+        if self.is_versioned.get() {
+            self.report_unlisted(&job.key, "the source does not list this key, so only its current version is copied");
+        }
+        // A header has the time in whole seconds, which must not put the version below an imported one.
+        let imported = self.imported_versions(&job.key).await?;
+        let same = imported.iter().find(|it| it.id == version.id && has_same_content(it, &version));
+        version.modified_ms = match same {
+            Some(same) if same.is_marker || same.modified_ms / 1000 == version.modified_ms / 1000 => same.modified_ms,
+            _ => imported.first().map_or(0, |newest| newest.modified_ms).max(version.modified_ms),
+        };
+        self.count_listed(1);
+        job.add(Listed { key: job.key.clone(), version, is_latest: true, page: Rc::default() });
+        Ok(())
+    }
+
+    /// Adds or reports an object that `SeaweedFS` does not list, because other keys have it as their directory.
+    async fn check_directory(&self, job: &mut Job) -> Result<()> {
+        // What Star has of this key belongs to another job.
+        job.has_others = false;
+        if self.imported_versions(&job.key).await?.iter().any(|it| it.id == NULL_ID) {
+            return Ok(());
+        }
+        if !self.is_versioned.get() {
+            return self.look_up(job).await;
+        }
+        if !self.is_skipped(Setting::UnlistedVersions) && self.served(&job.key, Some(NULL_ID)).await?.is_some() {
+            let message = "the source serves its version null, but does not list it, because the key is also a directory. \
+                If that version is current, name the key with --keys";
+            self.report_unlisted(&job.key, message);
+        }
+        Ok(())
+    }
+
+    /// Reports a version that only Star has.
+    fn report_kept(&self, key: &str, id: &str) {
+        let message = "the source no longer has it, and Star keeps it. Pass --delete to remove it";
+        self.report(
+            Some(key),
+            Some(id),
+            ProblemKind::DeletedAtSource,
+            self.with_advice(Setting::DeletedVersions, message),
+        );
+    }
+
+    fn report_unlisted(&self, key: &str, message: &str) {
+        if !self.is_skipped(Setting::UnlistedVersions) {
+            let message = self.with_advice(Setting::UnlistedVersions, message);
+            self.report(Some(key), None, ProblemKind::Unsupported, message);
+        }
+    }
+
+    /// Reports or removes the imported versions between two cursors that the source no longer has.
+    async fn find_deleted(&self, job: &Job, start: Cursor, end: Cursor) -> Result<()> {
+        let key = &job.key;
+        let mut is_hidden = false;
+        let mut cursor = Some(start);
+        while let Some(after) = cursor {
+            let (versions, next) = self.target.imported(key, after, end).await?;
+            for version in versions.iter().filter(|version| !job.ids.contains(&version.id)) {
+                match self.handle_unlisted(key, version).await {
+                    Ok(exists) => is_hidden |= exists,
+                    Err(failure) => self.report_failure(Some(key), Some(&version.id), failure)?,
+                }
+            }
+            cursor = next;
+        }
+        if is_hidden && job.reason == Reason::InStar && job.rows.is_empty() {
+            self.check_hidden(key).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns whether the source still has the version.
+    async fn handle_unlisted(&self, key: &str, version: &Version) -> Result<bool> {
+        // A listing is no snapshot, and may be incomplete. SeaweedFS answers NoSuchKey for a marker that it has.
+        if self.object(key, version).exists().await?
+            || version.is_marker && self.list_key(key).await?.iter().any(|row| row.version.id == version.id)
+        {
+            return Ok(true);
+        }
+        if self.is_skipped(Setting::DeletedVersions) {
+            return Ok(false);
+        }
+        if self.import.options.delete {
+            self.target.remove(key, version).await?;
+            self.import.count(|summary| summary.deleted += 1);
+        } else {
+            self.report_kept(key, &version.id);
+        }
+        Ok(false)
+    }
+
+    /// Reports an imported key of which the source has versions, but neither serves nor lists a current one.
+    async fn check_hidden(&self, key: &str) -> Result<()> {
+        let is_current = self.imported_versions(key).await?.first().is_some_and(|newest| !newest.is_marker);
+        // SeaweedFS lists by directory, so a later page may have the key.
+        if is_current && (!self.import.source.is_seaweedfs() || self.list_key(key).await?.is_empty()) {
+            let message =
+                "the source shows no current version of it, and does not list it. Import again, or delete it in Star";
+            self.report(Some(key), None, ProblemKind::Changed, message.to_owned());
+        }
+        Ok(())
+    }
+
+    pub(crate) async fn list_key(&self, key: &str) -> Result<Vec<Listed>> {
+        Ok(Box::pin(Listing::of_key(&self.import.source, self.name, key, self.is_versioned.get())).await?)
+    }
+
+    pub(crate) fn count_listed(&self, versions: usize) {
+        self.import.count(|summary| summary.listed += versions as u64);
+    }
+
+    pub(crate) fn add_row(&self, job: &mut Job, row: Listed) {
+        match job.add(row) {
+            Added::New => {}
+            Added::Repeated => self.import.count(|summary| summary.listed -= 1),
+            Added::Contradicts(id) => {
+                let message = "the source lists two different versions with this id. Import again, or check it there";
+                self.report(Some(&job.key), Some(&id), ProblemKind::Changed, message.to_owned());
+                self.has_gaps.set(true);
+                self.import.count(|summary| summary.reported += 1);
+            }
+        }
+    }
+
+    pub(crate) fn object<'b>(&'b self, key: &'b str, version: &'b Version) -> SourceObject<'b> {
+        let source = &self.import.source;
+        SourceObject { source, bucket: self.name, key, version, is_versioned: self.is_versioned.get() }
+    }
+
+    pub(crate) async fn check_acls_enabled(&self) -> Result<()> {
+        if !self.import.options.dry_run && !self.target.has_acls().await? {
+            self.report_setting(Setting::Acl, ProblemKind::Unsupported, ACLS_DISABLED);
+        }
+        Ok(())
+    }
 }
 
 impl From<Error> for Failure {
@@ -163,4 +606,15 @@ impl From<Error> for Failure {
             Error::Target(error) => Self::Target(error),
         }
     }
+}
+
+/// Splits off the first batch. A delete marker stays with the version below it, because lifecycle rules remove one that is alone.
+fn split_batch(slots: &[Slot]) -> (&[Slot], &[Slot]) {
+    let mut bytes = 0_u64;
+    let fits = |slot: &&Slot| {
+        let has_space = bytes < BATCH_BYTES;
+        bytes = bytes.saturating_add(if slot.state == State::Present { 0 } else { slot.version.size });
+        has_space
+    };
+    slots.split_at(slots.iter().take(BATCH_VERSIONS_MAX).take_while(fits).count())
 }

@@ -9,12 +9,10 @@ mod download;
 mod error;
 pub mod iam;
 mod job;
-mod key;
 mod report;
 mod settings;
 pub mod site;
 mod source;
-mod unlisted;
 mod walk;
 
 use std::{

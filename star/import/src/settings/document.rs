@@ -97,28 +97,31 @@ pub(crate) fn canonical_json(value: &serde_json::Value) -> String {
     }
 }
 
-impl BucketImport<'_> {
-    pub(super) async fn read_star(&self, setting: Setting) -> Result<Option<Document>> {
-        match self.call_star(Method::GET, setting, None).await? {
-            Some(body) => Ok(Document::parse(setting, &body, "")?),
-            None => Ok(None),
-        }
+pub(super) async fn read_star(bucket: &BucketImport<'_>, setting: Setting) -> Result<Option<Document>> {
+    match call_star(bucket, Method::GET, setting, None).await? {
+        Some(body) => Ok(Document::parse(setting, &body, "")?),
+        None => Ok(None),
     }
+}
 
-    /// Sets a setting, or removes it.
-    pub(super) async fn write_star(&self, setting: Setting, document: Option<&Document>) -> Result<()> {
-        let private = Document::CannedAcl(acl::PRIVATE);
-        let document = document.or((setting == Setting::Acl).then_some(&private));
-        let method = if document.is_some() { Method::PUT } else { Method::DELETE };
-        let response = self.call_star(method, setting, document).await?;
-        response.map(drop).ok_or_else(|| Failure::Refused("the bucket was deleted".to_owned()))
-    }
+/// Sets a setting, or removes it.
+pub(super) async fn write_star(bucket: &BucketImport<'_>, setting: Setting, document: Option<&Document>) -> Result<()> {
+    let private = Document::CannedAcl(acl::PRIVATE);
+    let document = document.or((setting == Setting::Acl).then_some(&private));
+    let method = if document.is_some() { Method::PUT } else { Method::DELETE };
+    let response = call_star(bucket, method, setting, document).await?;
+    response.map(drop).ok_or_else(|| Failure::Refused("the bucket was deleted".to_owned()))
+}
 
-    /// Returns the body of the response, or `None` for status 404.
-    async fn call_star(&self, method: Method, setting: Setting, document: Option<&Document>) -> Result<Option<Bytes>> {
-        let head = Request::builder().method(method).uri(format!("/{}?{}", self.name, setting.subresource()));
-        send(&self.import.service, "import", head, document).await.map_err(|refusal| Failure::Refused(refusal.message))
-    }
+/// Returns the body of the response, or `None` for status 404.
+async fn call_star(
+    bucket: &BucketImport<'_>,
+    method: Method,
+    setting: Setting,
+    document: Option<&Document>,
+) -> Result<Option<Bytes>> {
+    let head = Request::builder().method(method).uri(format!("/{}?{}", bucket.name, setting.subresource()));
+    send(&bucket.import.service, "import", head, document).await.map_err(|refusal| Failure::Refused(refusal.message))
 }
 
 /// The error response to a request.
