@@ -27,9 +27,11 @@ mod fetch;
 pub mod file;
 mod flaw;
 mod migrate;
-mod names;
 pub mod repository;
 pub mod restore;
 pub mod salvage;
 
-pub use self::{error::Error, flaw::Flaw, names::describe};
+pub use self::{
+    error::Error,
+    flaw::{Flaw, describe},
+};

@@ -3,7 +3,6 @@
 //! A restore deletes nothing. It merges the versions of S3 objects with those in the cluster.
 
 mod checked_file;
-mod descriptions;
 mod object;
 mod outcome;
 mod records;

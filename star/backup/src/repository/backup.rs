@@ -21,11 +21,11 @@ use super::{
     Repository, RepositoryError, Result, RunId,
     error::unless_removed,
     format::{Header, RunRecord, StarHistory, Totals},
+    key_files::replace_lost_key_files,
     manifest_writer::ManifestWriter,
     names::RunFile,
     packs::{Inventory, Packs},
-    process,
-    runs::{END_FILES, Listing},
+    runs::{END_FILES, Listing, current_process},
 };
 use crate::{Flaw, cluster_state};
 
@@ -83,161 +83,157 @@ pub enum BackupEvent<'a> {
     Flaw(&'a Flaw),
 }
 
-impl Repository {
-    /// Backs up a cluster. Check [`RunRecord::is_complete`]. After any error, the next call resumes.
-    ///
-    /// It blocks this thread, while another one must drive the client's `runtime`. It only adds files.
-    pub fn back_up(
-        &self,
-        client: &StarClient,
-        runtime: &Handle,
-        options: &BackupOptions,
-        on_event: &mut dyn FnMut(BackupEvent<'_>),
-    ) -> Result<(RunId, RunRecord)> {
-        let _context = runtime.enter();
-        let cluster = Cluster::new(client, runtime, options.stall_max);
-        cluster.check_access(&options.prefix)?;
-        self.replace_lost_key_files()?;
-        let mut runs = 0;
-        loop {
-            runs += 1;
-            let (state, now_ms) = cluster.first_state(options, on_event)?;
-            let header = Header {
-                started_ms: options.started_ms.unwrap_or(now_ms),
-                cluster: state.cluster.clone(),
-                prefix: options.prefix.clone(),
-                process: process::current(),
-                stars: StarHistory::of_stars(&state),
-            };
-            // A run of which only packs are left must not stay the latest one.
-            let last_writer = Inventory::read(self)?.files.last().map(|file| file.name.id.run);
-            let last = self.list_runs()?.into_keys().next_back().max(last_writer);
-            let id = RunId::after(last).map_err(RepositoryError::HighestRun)?;
-            self.write_run_file(id, RunFile::Begin, &header)?;
-            on_event(BackupEvent::Began(id));
-            let mut session = Session::new(self, id, options, on_event);
-            let copied = self.copy(&cluster, &mut session, header).and_then(|mut record| {
-                let loss = cluster_state::loss_between(&state, &cluster.state(&mut session)?);
-                if let Some(loss) = loss {
-                    if runs < RUNS_MAX {
-                        return Ok(None);
-                    }
-                    session.add_gap(&mut record.gaps, format!("{loss} during the run"));
+/// See [`Repository::back_up`].
+pub(super) fn run(
+    repository: &Repository,
+    client: &StarClient,
+    runtime: &Handle,
+    options: &BackupOptions,
+    on_event: &mut dyn FnMut(BackupEvent<'_>),
+) -> Result<(RunId, RunRecord)> {
+    let _context = runtime.enter();
+    let cluster = Cluster::new(client, runtime, options.stall_max);
+    cluster.check_access(&options.prefix)?;
+    replace_lost_key_files(repository)?;
+    let mut runs = 0;
+    loop {
+        runs += 1;
+        let (state, now_ms) = cluster.first_state(options, on_event)?;
+        let header = Header {
+            started_ms: options.started_ms.unwrap_or(now_ms),
+            cluster: state.cluster.clone(),
+            prefix: options.prefix.clone(),
+            process: current_process(),
+            stars: StarHistory::of_stars(&state),
+        };
+        // A run of which only packs are left must not stay the latest one.
+        let last_writer = Inventory::read(repository)?.files.last().map(|file| file.name.id.run);
+        let last = repository.list_runs()?.into_keys().next_back().max(last_writer);
+        let id = RunId::after(last).map_err(RepositoryError::HighestRun)?;
+        repository.write_run_file(id, RunFile::Begin, &header)?;
+        on_event(BackupEvent::Began(id));
+        let mut session = Session::new(repository, id, options, on_event);
+        let copied = copy(repository, &cluster, &mut session, header).and_then(|mut record| {
+            let loss = cluster_state::loss_between(&state, &cluster.state(&mut session)?);
+            if let Some(loss) = loss {
+                if runs < RUNS_MAX {
+                    return Ok(None);
                 }
-                Ok(Some(record))
-            });
-            match copied {
-                Ok(Some(record)) => {
-                    if let Some(key_id) = options.key_id.as_ref().filter(|_| record.totals.lacks_records) {
-                        let digest = u128::from_le_bytes(self.cipher.digest(key_id.as_bytes())) as u32;
-                        self.storage.put(&RunFile::Key(digest).name(id), Bytes::new())?;
-                    }
-                    return self.finish(id, &record).map(|()| (id, record));
+                session.add_gap(&mut record.gaps, format!("{loss} during the run"));
+            }
+            Ok(Some(record))
+        });
+        match copied {
+            Ok(Some(record)) => {
+                if let Some(key_id) = options.key_id.as_ref().filter(|_| record.totals.lacks_records) {
+                    let digest = u128::from_le_bytes(repository.cipher.digest(key_id.as_bytes())) as u32;
+                    repository.storage.put(&RunFile::Key(digest).name(id), Bytes::new())?;
                 }
-                Ok(None) => session.abandon()?,
-                // The next run knows of the damage from its start.
-                Err(RepositoryError::Lost(_)) if runs < RUNS_MAX => session.abandon()?,
-                Err(error) => {
-                    // Without that, the run counts as killed.
-                    let _ = session.abandon();
-                    return Err(error);
-                }
+                return finish(repository, id, &record).map(|()| (id, record));
+            }
+            Ok(None) => session.abandon()?,
+            // The next run knows of the damage from its start.
+            Err(RepositoryError::Lost(_)) if runs < RUNS_MAX => session.abandon()?,
+            Err(error) => {
+                // Without that, the run counts as killed.
+                let _ = session.abandon();
+                return Err(error);
             }
         }
     }
+}
 
-    /// Stores all blobs of a run, and returns its record.
-    fn copy(&self, cluster: &Cluster, session: &mut Session<'_>, header: Header) -> Result<RunRecord> {
-        let began = Clock.now();
-        // Only what is listed after the run's first file is safe from a prune.
-        let mut listing = self.list_runs()?;
-        listing.remove(&session.id);
-        let packs = Packs::new(self);
-        let mut inventory = Inventory::read(self)?;
-        let parent = self.choose_parent(&listing, &header)?;
-        if let Some(parent) = &parent {
-            self.check_changed_packs(parent, &mut inventory, &packs, session)?;
-        }
-        let (segments, used, mut record) = Known::with_temporary_file(session.id, &header, &inventory, |known| {
-            known.load(self, &listing, parent.as_ref(), &packs, session)?;
-            let manifest = ManifestWriter::new(parent.map_or_default(|parent| parent.segments));
-            Copier::new(cluster, session, known, &packs, manifest).copy_all(header.clone())
-        })?;
-        let Totals { has_matches, lacks_records, .. } = session.totals;
-        if session.options.needs_match && (lacks_records || !has_matches && record.gaps.is_empty()) {
-            return Err(RepositoryError::NoMatch(header.prefix));
-        }
-        session.writer.flush()?;
-        let mut latest = Inventory::read(self)?;
-        latest.report(self, packs.take_damaged())?;
-        for pack in used {
-            let listed = latest.files_of(pack).to_vec();
-            let files = if listed.is_empty() { packs.list(pack)? } else { listed };
-            let is_reported = latest.reports.contains_key(&pack) && !is_planted("backup-ignores-damage");
-            let Some(file) = files.iter().find(|file| file.has_its_size).filter(|_| !is_reported) else {
-                return Err(RepositoryError::Lost(format!("pack {pack} during the run")));
-            };
-            // The next run must also check a file that has changed during this one.
-            let file = inventory.files_of(pack).iter().find(|old| old.name == file.name).unwrap_or(file);
-            record.packs.push((pack, file.name.tag, file.stamp));
-        }
-        record.segments = segments;
-        record.totals = session.totals();
-        record.site.clone_from(&session.options.site);
-        record.ended_ms = header.started_ms + Clock.now().since(began).as_millis() as u64;
-        Ok(record)
+/// Stores all blobs of a run, and returns its record.
+fn copy(repository: &Repository, cluster: &Cluster, session: &mut Session<'_>, header: Header) -> Result<RunRecord> {
+    let began = Clock.now();
+    // Only what is listed after the run's first file is safe from a prune.
+    let mut listing = repository.list_runs()?;
+    listing.remove(&session.id);
+    let packs = Packs::new(repository);
+    let mut inventory = Inventory::read(repository)?;
+    let parent = choose_parent(repository, &listing, &header)?;
+    if let Some(parent) = &parent {
+        check_changed_packs(repository, parent, &mut inventory, &packs, session)?;
     }
-
-    /// Returns the latest run with the same keys, or else with some of them.
-    fn choose_parent(&self, listing: &Listing, header: &Header) -> Result<Option<RunRecord>> {
-        let mut fallback = None;
-        for (id, _) in listing.iter().rev().filter(|(_, files)| files.has_ended() && !files.is_cancelled()) {
-            let Some(record) = unless_removed(self.read_record(*id))?.flatten() else { continue };
-            let Header { cluster, prefix, .. } = &record.header;
-            if *prefix == header.prefix && *cluster == header.cluster && record.totals.has_matches {
-                return Ok(Some(record));
-            }
-            if (header.prefix.starts_with(prefix) || prefix.starts_with(&header.prefix)) && record.totals.has_matches {
-                fallback.get_or_insert(record);
-            }
-        }
-        Ok(fallback)
+    let (segments, used, mut record) = Known::with_temporary_file(session.id, &header, &inventory, |known| {
+        known.load(repository, &listing, parent.as_ref(), &packs, session)?;
+        let manifest = ManifestWriter::new(parent.map_or_default(|parent| parent.segments));
+        Copier::new(cluster, session, known, &packs, manifest).copy_all(header.clone())
+    })?;
+    let Totals { has_matches, lacks_records, .. } = session.totals;
+    if session.options.needs_match && (lacks_records || !has_matches && record.gaps.is_empty()) {
+        return Err(RepositoryError::NoMatch(header.prefix));
     }
+    session.writer.flush()?;
+    let mut latest = Inventory::read(repository)?;
+    latest.report(repository, packs.take_damaged())?;
+    for pack in used {
+        let listed = latest.files_of(pack).to_vec();
+        let files = if listed.is_empty() { packs.list(pack)? } else { listed };
+        let is_reported = latest.reports.contains_key(&pack) && !is_planted("backup-ignores-damage");
+        let Some(file) = files.iter().find(|file| file.has_its_size).filter(|_| !is_reported) else {
+            return Err(RepositoryError::Lost(format!("pack {pack} during the run")));
+        };
+        // The next run must also check a file that has changed during this one.
+        let file = inventory.files_of(pack).iter().find(|old| old.name == file.name).unwrap_or(file);
+        record.packs.push((pack, file.name.tag, file.stamp));
+    }
+    record.segments = segments;
+    record.totals = session.totals();
+    record.site.clone_from(&session.options.site);
+    record.ended_ms = header.started_ms + Clock.now().since(began).as_millis() as u64;
+    Ok(record)
+}
 
-    /// Reads the packs whose files were written again since `parent`, and records their damage.
-    fn check_changed_packs(
-        &self,
-        parent: &RunRecord,
-        inventory: &mut Inventory,
-        packs: &Packs,
-        session: &mut Session<'_>,
-    ) -> Result<()> {
-        for (pack, tag, stamp) in &parent.packs {
-            let changed = inventory.files_of(*pack).iter().find(|file| file.name.tag == *tag && file.stamp != *stamp);
-            if let Some(name) = changed.map(|file| file.name).filter(|_| inventory.is_intact(*pack)) {
-                if unless_removed(packs.scan(name, |_, _| {}))? == Some(false) {
-                    inventory.report(self, [*pack])?;
-                }
-                session.tick()?;
+/// Returns the latest run with the same keys, or else with some of them.
+fn choose_parent(repository: &Repository, listing: &Listing, header: &Header) -> Result<Option<RunRecord>> {
+    let mut fallback = None;
+    for (id, _) in listing.iter().rev().filter(|(_, files)| files.has_ended() && !files.is_cancelled()) {
+        let Some(record) = unless_removed(repository.read_record(*id))?.flatten() else { continue };
+        let Header { cluster, prefix, .. } = &record.header;
+        if *prefix == header.prefix && *cluster == header.cluster && record.totals.has_matches {
+            return Ok(Some(record));
+        }
+        if (header.prefix.starts_with(prefix) || prefix.starts_with(&header.prefix)) && record.totals.has_matches {
+            fallback.get_or_insert(record);
+        }
+    }
+    Ok(fallback)
+}
+
+/// Reads the packs whose files were written again since `parent`, and records their damage.
+fn check_changed_packs(
+    repository: &Repository,
+    parent: &RunRecord,
+    inventory: &mut Inventory,
+    packs: &Packs,
+    session: &mut Session<'_>,
+) -> Result<()> {
+    for (pack, tag, stamp) in &parent.packs {
+        let changed = inventory.files_of(*pack).iter().find(|file| file.name.tag == *tag && file.stamp != *stamp);
+        if let Some(name) = changed.map(|file| file.name).filter(|_| inventory.is_intact(*pack)) {
+            if unless_removed(packs.scan(name, |_, _| {}))? == Some(false) {
+                inventory.report(repository, [*pack])?;
             }
+            session.tick()?;
+        }
+    }
+    Ok(())
+}
+
+/// Writes the record. A prune that has cancelled the run before that may have removed its blobs.
+fn finish(repository: &Repository, id: RunId, record: &RunRecord) -> Result<()> {
+    let check = || {
+        let files = repository.files_of_run(id)?;
+        if files.is_cancelled() || !files.has(RunFile::Begin) && !files.has_ended() {
+            return Err(RepositoryError::Cancelled(id));
         }
         Ok(())
-    }
-
-    /// Writes the record. A prune that has cancelled the run before that may have removed its blobs.
-    fn finish(&self, id: RunId, record: &RunRecord) -> Result<()> {
-        let check = || {
-            let files = self.files_of_run(id)?;
-            if files.is_cancelled() || !files.has(RunFile::Begin) && !files.has_ended() {
-                return Err(RepositoryError::Cancelled(id));
-            }
-            Ok(())
-        };
-        check()?;
-        self.write_run_file(id, END_FILES[0], record)?;
-        self.storage.put(&id.marker(), Bytes::new())?;
-        check()?;
-        self.write_run_file(id, END_FILES[1], record)?;
-        check()
-    }
+    };
+    check()?;
+    repository.write_run_file(id, END_FILES[0], record)?;
+    repository.storage.put(&id.marker(), Bytes::new())?;
+    check()?;
+    repository.write_run_file(id, END_FILES[1], record)?;
+    check()
 }

@@ -1,12 +1,20 @@
 //! The records of format 1, which are stored in postcard. No field or variant may be added or moved.
 
+use bytes::Bytes;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use star_core::{
     ClusterState, Epoch, Version, bounded,
-    object::{ObjectInfo, RunId as ChunkRunId},
+    object::{ObjectInfo, RunId as ChunkRunId, is_system},
 };
+use star_s3::restore::record_prefixes;
 
 pub use super::names::PackId;
+use super::{
+    Result,
+    manifest::{Entries, rank},
+    packs::Packs,
+};
+use crate::{Flaw, describe};
 
 /// A value is cut into blobs of this size.
 pub const BLOB_BYTES: u64 = 4 << 20;
@@ -99,6 +107,38 @@ impl Segment {
     pub(super) fn blobs(&self) -> impl Iterator<Item = &Blob> {
         self.base.iter().chain(self.patch.iter().flatten())
     }
+
+    /// Returns `None` if both copies of its base or of its patch are unreadable.
+    pub(crate) fn read(&self, packs: &Packs) -> Result<Option<Entries>> {
+        let Some(base) = read_either(packs, &self.base)? else { return Ok(None) };
+        Ok(match &self.patch {
+            None => Entries::decode(&base, None),
+            Some(copies) => read_either(packs, copies)?.and_then(|patch| Entries::decode(&base, Some(&patch))),
+        })
+    }
+
+    /// Returns whether it may have keys with a prefix, or their S3 records.
+    pub(crate) fn may_have(&self, prefix: &str) -> bool {
+        let overlaps = |prefix: &str| {
+            let starts_in_range = is_system(&self.first) == is_system(prefix) && self.first.starts_with(prefix);
+            starts_in_range || (rank(&self.first)..=rank(&self.last)).contains(&rank(prefix))
+        };
+        overlaps(prefix) || record_prefixes(prefix).iter().any(|prefix| overlaps(prefix))
+    }
+
+    /// Describes its loss.
+    pub(crate) fn flaw(&self) -> Flaw {
+        Flaw::Gap(format!("its list of the keys from {} to {} is damaged", describe(&self.first), describe(&self.last)))
+    }
+}
+
+fn read_either(packs: &Packs, copies: &[Blob; 2]) -> Result<Option<Bytes>> {
+    for copy in copies {
+        if let Some(bytes) = packs.read(&[*copy])?.pop().flatten() {
+            return Ok(Some(bytes));
+        }
+    }
+    Ok(None)
 }
 
 /// What shows whether a star (shard) may have assigned a version twice.
@@ -131,7 +171,7 @@ pub struct Header {
     pub cluster: String,
     /// The prefix of the selected keys.
     pub prefix: String,
-    /// See `process.rs`.
+    /// See `current_process` in `runs.rs`.
     pub(super) process: Option<(String, u32)>,
     #[serde(deserialize_with = "bounded::list::<_, _, LIST_MAX>")]
     pub(super) stars: Vec<StarHistory>,

@@ -72,80 +72,78 @@ impl KeyFiles {
     }
 }
 
-impl Repository {
-    /// Creates a repository in an empty place.
-    pub fn create(storage: Arc<dyn Storage>, passphrase: &str) -> Result<Self> {
-        let location = storage.location();
-        if passphrase.is_empty() {
-            return Err(RepositoryError::EmptyPassphrase);
-        }
-        if !KeyFiles::read(&*storage)?.is_empty() {
-            return Err(RepositoryError::Exists(location));
-        }
-        let mut foreign = None;
-        storage.list("", &mut |file| {
-            foreign = Some(file.name).filter(|name| !(name.starts_with(KEYS) && name.contains(TEMPORARY_MARK)));
-            foreign.is_none()
-        })?;
-        if let Some(name) = foreign {
-            return Err(RepositoryError::NotEmpty { location, name });
-        }
-        let identity = Identity::generate();
-        let mut recipient = scrypt::Recipient::new(SecretString::from(passphrase));
-        recipient.set_work_factor(WORK_FACTOR);
-        let text = format!("{FORMAT_LINE}{}\n", identity.to_string().expose_secret());
-        let locked_key = age::encrypt(&recipient, text.as_bytes()).expect("writes to memory do not fail").into();
-        let repository = Self { storage, cipher: Arc::new(Cipher::new(identity)), locked_key };
-        repository.add_key_files(COPIES)?;
-        let (own, others): (Vec<_>, Vec<_>) = KeyFiles::read(&*repository.storage)?
-            .intact
-            .into_iter()
-            .partition(|(_, bytes)| **bytes == *repository.locked_key);
-        if !others.is_empty() {
-            // Another process has created one at the same time. Nothing is encrypted with this key yet.
-            own.iter().try_for_each(|(name, _)| repository.storage.delete(name))?;
-            return Err(RepositoryError::Exists(location));
-        }
-        if own.len() < COPIES {
-            return Err(RepositoryError::Lost("its new key files".to_owned()));
-        }
-        repository.storage.put(HAS_TOMBSTONES, Bytes::new())?;
-        Ok(repository)
+/// See [`Repository::create`].
+pub(super) fn create(storage: Arc<dyn Storage>, passphrase: &str) -> Result<Repository> {
+    let location = storage.location();
+    if passphrase.is_empty() {
+        return Err(RepositoryError::EmptyPassphrase);
     }
+    if !KeyFiles::read(&*storage)?.is_empty() {
+        return Err(RepositoryError::Exists(location));
+    }
+    let mut foreign = None;
+    storage.list("", &mut |file| {
+        foreign = Some(file.name).filter(|name| !(name.starts_with(KEYS) && name.contains(TEMPORARY_MARK)));
+        foreign.is_none()
+    })?;
+    if let Some(name) = foreign {
+        return Err(RepositoryError::NotEmpty { location, name });
+    }
+    let identity = Identity::generate();
+    let mut recipient = scrypt::Recipient::new(SecretString::from(passphrase));
+    recipient.set_work_factor(WORK_FACTOR);
+    let text = format!("{FORMAT_LINE}{}\n", identity.to_string().expose_secret());
+    let locked_key = age::encrypt(&recipient, text.as_bytes()).expect("writes to memory do not fail").into();
+    let repository = Repository { storage, cipher: Arc::new(Cipher::new(identity)), locked_key };
+    add_key_files(&repository, COPIES)?;
+    let (own, others): (Vec<_>, Vec<_>) = KeyFiles::read(&*repository.storage)?
+        .intact
+        .into_iter()
+        .partition(|(_, bytes)| **bytes == *repository.locked_key);
+    if !others.is_empty() {
+        // Another process has created one at the same time. Nothing is encrypted with this key yet.
+        own.iter().try_for_each(|(name, _)| repository.storage.delete(name))?;
+        return Err(RepositoryError::Exists(location));
+    }
+    if own.len() < COPIES {
+        return Err(RepositoryError::Lost("its new key files".to_owned()));
+    }
+    repository.storage.put(HAS_TOMBSTONES, Bytes::new())?;
+    Ok(repository)
+}
 
-    /// Opens a repository. It writes nothing.
-    pub fn open(storage: Arc<dyn Storage>, passphrase: &str) -> Result<Self> {
-        let location = storage.location();
-        let files = KeyFiles::read(&*storage)?;
-        if files.is_empty() && !has_runs(&*storage)? {
-            return Err(RepositoryError::NotARepository(location));
-        }
-        let Some((_, locked_key)) = files.intact.first() else { return Err(RepositoryError::KeysDamaged(location)) };
-        if files.intact.iter().any(|(_, other)| other != locked_key) {
-            return Err(RepositoryError::SeveralKeys(location));
-        }
-        let mut secret = scrypt::Identity::new(SecretString::from(passphrase));
-        secret.set_max_work_factor(WORK_FACTOR_MAX);
-        let text = match age::decrypt(&secret, locked_key) {
-            Ok(text) => text,
-            Err(age::DecryptError::ExcessiveWork { .. }) => return Err(RepositoryError::CostlyKey(location)),
-            Err(_) => return Err(RepositoryError::WrongPassphrase(location)),
-        };
-        let identity = str::from_utf8(&text).ok().and_then(|text| text.strip_prefix(FORMAT_LINE)?.trim().parse().ok());
-        let identity = identity.ok_or(RepositoryError::NewerFormat(location))?;
-        Ok(Self { storage, cipher: Arc::new(Cipher::new(identity)), locked_key: locked_key.to_vec().into() })
+/// See [`Repository::open`].
+pub(super) fn open(storage: Arc<dyn Storage>, passphrase: &str) -> Result<Repository> {
+    let location = storage.location();
+    let files = KeyFiles::read(&*storage)?;
+    if files.is_empty() && !has_runs(&*storage)? {
+        return Err(RepositoryError::NotARepository(location));
     }
+    let Some((_, locked_key)) = files.intact.first() else { return Err(RepositoryError::KeysDamaged(location)) };
+    if files.intact.iter().any(|(_, other)| other != locked_key) {
+        return Err(RepositoryError::SeveralKeys(location));
+    }
+    let mut secret = scrypt::Identity::new(SecretString::from(passphrase));
+    secret.set_max_work_factor(WORK_FACTOR_MAX);
+    let text = match age::decrypt(&secret, locked_key) {
+        Ok(text) => text,
+        Err(age::DecryptError::ExcessiveWork { .. }) => return Err(RepositoryError::CostlyKey(location)),
+        Err(_) => return Err(RepositoryError::WrongPassphrase(location)),
+    };
+    let identity = str::from_utf8(&text).ok().and_then(|text| text.strip_prefix(FORMAT_LINE)?.trim().parse().ok());
+    let identity = identity.ok_or(RepositoryError::NewerFormat(location))?;
+    Ok(Repository { storage, cipher: Arc::new(Cipher::new(identity)), locked_key: locked_key.to_vec().into() })
+}
 
-    /// Adds copies of the key file until two are intact.
-    pub(super) fn replace_lost_key_files(&self) -> Result<()> {
-        self.add_key_files(KeyFiles::read(&*self.storage)?.missing_copies())
-    }
+/// Adds copies of the key file until two are intact.
+pub(super) fn replace_lost_key_files(repository: &Repository) -> Result<()> {
+    add_key_files(repository, KeyFiles::read(&*repository.storage)?.missing_copies())
+}
 
-    fn add_key_files(&self, count: usize) -> Result<()> {
-        for _ in 0..count {
-            let name = format!("{}{:08x}.age", name_prefix(&self.locked_key), random_number() as u32);
-            self.storage.put(&name, Bytes::copy_from_slice(&self.locked_key))?;
-        }
-        Ok(())
+fn add_key_files(repository: &Repository, count: usize) -> Result<()> {
+    for _ in 0..count {
+        let name = format!("{}{:08x}.age", name_prefix(&repository.locked_key), random_number() as u32);
+        repository.storage.put(&name, Bytes::copy_from_slice(&repository.locked_key))?;
     }
+    Ok(())
 }

@@ -1,15 +1,8 @@
 //! Reads a run's manifest: its keys in ascending order, in segments.
 
-use bytes::Bytes;
 use star_core::object::is_system;
-use star_s3::restore::record_prefixes;
 
-use super::{
-    Result,
-    format::{Blob, Content, Entry, List, Patch, Segment, decode},
-    packs::Packs,
-};
-use crate::{Flaw, describe};
+use super::format::{Content, Entry, List, Patch, decode};
 
 /// Returns what a manifest is sorted by. A backup reads all objects before the records that describe them.
 pub(super) fn rank(key: &str) -> (bool, &str) {
@@ -75,40 +68,6 @@ impl Entries {
         let is_own = patch == self.patch;
         (patch, is_own)
     }
-}
-
-impl Segment {
-    /// Returns `None` if both copies of its base or of its patch are unreadable.
-    pub(crate) fn read(&self, packs: &Packs) -> Result<Option<Entries>> {
-        let Some(base) = read_either(packs, &self.base)? else { return Ok(None) };
-        Ok(match &self.patch {
-            None => Entries::decode(&base, None),
-            Some(copies) => read_either(packs, copies)?.and_then(|patch| Entries::decode(&base, Some(&patch))),
-        })
-    }
-
-    /// Returns whether it may have keys with a prefix, or their S3 records.
-    pub(crate) fn may_have(&self, prefix: &str) -> bool {
-        let overlaps = |prefix: &str| {
-            let starts_in_range = is_system(&self.first) == is_system(prefix) && self.first.starts_with(prefix);
-            starts_in_range || (rank(&self.first)..=rank(&self.last)).contains(&rank(prefix))
-        };
-        overlaps(prefix) || record_prefixes(prefix).iter().any(|prefix| overlaps(prefix))
-    }
-
-    /// Describes its loss.
-    pub(crate) fn flaw(&self) -> Flaw {
-        Flaw::Gap(format!("its list of the keys from {} to {} is damaged", describe(&self.first), describe(&self.last)))
-    }
-}
-
-fn read_either(packs: &Packs, copies: &[Blob; 2]) -> Result<Option<Bytes>> {
-    for copy in copies {
-        if let Some(bytes) = packs.read(&[*copy])?.pop().flatten() {
-            return Ok(Some(bytes));
-        }
-    }
-    Ok(None)
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
-    Repository, RepositoryError, Result, RunId,
+    Contents, Repository, RepositoryError, Result, RunId,
     error::unless_removed,
     format::{Blob, Content, PackId, RunRecord},
     key_files::KeyFiles,
@@ -11,7 +11,6 @@ use super::{
     names::RunFile,
     packs::{Inventory, Packs},
     parallel,
-    removals::Contents,
     runs::{ABANDONED_AFTER, END_FILES, RunFiles, find_named, is_running},
 };
 use crate::Flaw;
@@ -68,167 +67,168 @@ struct Checked {
     bytes: u64,
 }
 
-impl Repository {
-    /// Verifies finished runs. It may run beside backups and prunes.
-    pub fn verify(&self, options: &VerifyOptions, on_finding: &mut dyn FnMut(Finding<'_>)) -> Result<Verified> {
-        let Contents { mut listing, mut inventory, .. } = self.read_contents()?;
-        let resumable: BTreeSet<RunId> =
-            listing.iter().filter(|(_, files)| files.is_resumable()).map(|(id, _)| *id).collect();
-        listing.retain(|_, files| files.has_ended());
-        if let Some(name) = &options.run {
-            let named = find_named(listing.keys().copied(), name)?;
-            listing.retain(|id, _| *id == named);
-        }
-        let packs = Packs::new(self);
-        let mut live = LiveBlobs::default();
-        // The next backup may use any blob of an interrupted run.
-        for file in inventory.files.iter().filter(|file| options.run.is_none() && resumable.contains(&file.name.id.run))
-        {
-            live.packs.entry(file.name.id).or_default();
-        }
-        for id in listing.keys() {
-            if let Some(record) = unless_removed(self.read_record(*id))?.flatten() {
-                live.add_run(&record, &packs)?;
-            }
-        }
-        let unfinished = resumable.into_iter().filter(|_| options.run.is_none()).collect();
-        let mut verified = Verified { unfinished, ..Verified::default() };
-        let suspect = self.check_packs(&live, &inventory, &packs, options.quick, &mut verified, on_finding)?;
-        let mut to_report: BTreeSet<PackId> =
-            suspect.iter().filter(|(_, checked)| !checked.is_intact).map(|(pack, _)| *pack).collect();
-        let keys = KeyFiles::read(&*self.storage)?;
-        let mut files = BTreeSet::new();
-        if keys.missing_copies() > 0 {
-            files.insert(keys.damaged.first().cloned().unwrap_or_else(|| "the second file in keys/".to_owned()));
-        }
-        for (id, run_files) in &listing {
-            let mut flaws = 0;
-            let mut on_flaw = |flaw: Flaw| {
-                // The blobs of a run that is pruned meanwhile are gone too.
-                if flaws == 0 {
-                    self.check_kept(*id)?;
-                }
-                flaws += 1;
-                on_finding(Finding::Flaw(*id, &flaw));
-                Ok(())
-            };
-            let must_read = !live.whole.is_empty() || !suspect.is_empty();
-            let checked = self.check_run(*id, run_files, (&suspect, must_read), &packs, &mut on_flaw);
-            match checked.and_then(|damaged| self.check_kept(*id).map(|()| damaged)) {
-                Err(RepositoryError::Removed(_)) if options.run.is_none() => {}
-                damaged => {
-                    let (names, needed) = damaged?;
-                    files.extend(names.into_iter().chain(needed.iter().map(|pack| format!("{}*", pack.prefix()))));
-                    // A cancelled run may lack blobs of intact packs.
-                    to_report.extend(needed.into_iter().filter(|_| !run_files.is_cancelled()));
-                    verified.runs.push((*id, flaws));
-                }
-            }
-        }
-        if let Err(error) = inventory.report(self, to_report.into_iter().chain(packs.take_damaged())) {
-            on_finding(Finding::Unrecorded(&error));
-        }
-        files.iter().for_each(|name| on_finding(Finding::File(name)));
-        verified.damaged_files = files.len() as u64;
-        Ok(verified)
+/// See [`Repository::verify`].
+pub(super) fn run(
+    repository: &Repository,
+    options: &VerifyOptions,
+    on_finding: &mut dyn FnMut(Finding<'_>),
+) -> Result<Verified> {
+    let Contents { mut listing, mut inventory, .. } = repository.read_contents()?;
+    let resumable: BTreeSet<RunId> =
+        listing.iter().filter(|(_, files)| files.is_resumable()).map(|(id, _)| *id).collect();
+    listing.retain(|_, files| files.has_ended());
+    if let Some(name) = &options.run {
+        let named = find_named(listing.keys().copied(), name)?;
+        listing.retain(|id, _| *id == named);
     }
-
-    /// Returns the packs that are damaged, or lack live blobs.
-    fn check_packs(
-        &self,
-        live: &LiveBlobs,
-        inventory: &Inventory,
-        packs: &Packs,
-        is_quick: bool,
-        verified: &mut Verified,
-        on_finding: &mut dyn FnMut(Finding<'_>),
-    ) -> Result<BTreeMap<PackId, Checked>> {
-        let wanted: Vec<_> = live.packs.iter().filter(|(pack, _)| !is_quick || !inventory.is_intact(**pack)).collect();
-        let total = wanted.iter().flat_map(|(pack, _)| inventory.files_of(**pack)).map(|file| file.name.size).sum();
-        let check = |(pack, blobs): &(&PackId, &BlobSet)| {
-            packs.following_rewrites(**pack, || {
-                let mut checked = Checked { found: Vec::new(), is_intact: true, bytes: 0 };
-                for file in packs.list(**pack)? {
-                    let (found, is_intact) = packs.check(file.name, blobs)?;
-                    checked.found.push(found);
-                    checked.is_intact &= is_intact;
-                    checked.bytes += file.name.size;
-                }
-                Ok(checked)
-            })
-        };
-        let mut suspect = BTreeMap::new();
-        for batch in wanted.chunks(4 * PACKS_IN_FLIGHT) {
-            for ((pack, blobs), checked) in batch.iter().zip(parallel::map(batch, PACKS_IN_FLIGHT, check)?) {
-                verified.read_bytes += checked.bytes;
-                if !checked.is_intact || !checked.found.contains(blobs) {
-                    suspect.insert(**pack, checked);
-                    continue;
-                }
-                // Somebody has repaired it from a copy. A report that stays only causes needless uploads.
-                for report in inventory.reports.get(pack).into_iter().flatten() {
-                    let _ = self.storage.delete(report);
-                }
-            }
-            on_finding(Finding::Progress(verified.read_bytes, total));
-        }
-        Ok(suspect)
+    let packs = Packs::new(repository);
+    let mut live = LiveBlobs::default();
+    // The next backup may use any blob of an interrupted run.
+    for file in inventory.files.iter().filter(|file| options.run.is_none() && resumable.contains(&file.name.id.run)) {
+        live.packs.entry(file.name.id).or_default();
     }
-
-    /// Reports the flaws of a run, and returns the names of its damaged files and packs.
-    fn check_run(
-        &self,
-        id: RunId,
-        files: &RunFiles,
-        (suspect, must_read): (&BTreeMap<PackId, Checked>, bool),
-        packs: &Packs,
-        on_flaw: &mut dyn FnMut(Flaw) -> Result<()>,
-    ) -> Result<(Vec<String>, BTreeSet<PackId>)> {
-        let mut damaged = Vec::new();
-        let mut intact = None;
-        for file in END_FILES {
-            match self.read_run_file::<RunRecord>(id, file) {
-                Ok(Some(record)) => intact = Some(record),
-                // The run is about to write its second copy, or a prune is removing it.
-                Err(RepositoryError::Removed(_))
-                    if is_running(files, intact.as_ref().map(|record| &record.header), ABANDONED_AFTER)
-                        || !self.files_of_run(id)?.has(RunFile::Begin) => {}
-                Ok(None) | Err(RepositoryError::Removed(_)) => damaged.push(file.name(id)),
-                Err(error) => return Err(error),
+    for id in listing.keys() {
+        if let Some(record) = unless_removed(repository.read_record(*id))?.flatten() {
+            live.add_run(&record, &packs)?;
+        }
+    }
+    let unfinished = resumable.into_iter().filter(|_| options.run.is_none()).collect();
+    let mut verified = Verified { unfinished, ..Verified::default() };
+    let suspect = check_packs(repository, &live, &inventory, &packs, options.quick, &mut verified, on_finding)?;
+    let mut to_report: BTreeSet<PackId> =
+        suspect.iter().filter(|(_, checked)| !checked.is_intact).map(|(pack, _)| *pack).collect();
+    let keys = KeyFiles::read(&*repository.storage)?;
+    let mut files = BTreeSet::new();
+    if keys.missing_copies() > 0 {
+        files.insert(keys.damaged.first().cloned().unwrap_or_else(|| "the second file in keys/".to_owned()));
+    }
+    for (id, run_files) in &listing {
+        let mut flaws = 0;
+        let mut on_flaw = |flaw: Flaw| {
+            // The blobs of a run that is pruned meanwhile are gone too.
+            if flaws == 0 {
+                repository.check_kept(*id)?;
+            }
+            flaws += 1;
+            on_finding(Finding::Flaw(*id, &flaw));
+            Ok(())
+        };
+        let must_read = !live.whole.is_empty() || !suspect.is_empty();
+        let checked = check_run(repository, *id, run_files, (&suspect, must_read), &packs, &mut on_flaw);
+        match checked.and_then(|damaged| repository.check_kept(*id).map(|()| damaged)) {
+            Err(RepositoryError::Removed(_)) if options.run.is_none() => {}
+            damaged => {
+                let (names, needed) = damaged?;
+                files.extend(names.into_iter().chain(needed.iter().map(|pack| format!("{}*", pack.prefix()))));
+                // A cancelled run may lack blobs of intact packs.
+                to_report.extend(needed.into_iter().filter(|_| !run_files.is_cancelled()));
+                verified.runs.push((*id, flaws));
             }
         }
-        let Some(record) = intact else {
-            return on_flaw(Flaw::Gap("both copies of its record are missing or damaged".to_owned()))
-                .map(|()| (damaged, BTreeSet::new()));
-        };
-        // Otherwise the next verification reports the same. A second copy would make a cancelled run valid.
-        let is_missing = |file: &RunFile| !files.has(*file) && damaged.contains(&file.name(id));
-        for file in END_FILES.into_iter().filter(is_missing).filter(|_| !files.has(RunFile::Cancel)) {
-            let _ = self.write_run_file(id, file, &record);
-        }
-        record.gaps.iter().try_for_each(|reason| on_flaw(Flaw::Gap(reason.clone())))?;
-        let mut needed = BTreeSet::new();
-        let mut is_lost = |blob: &Blob| {
-            let Some(checked) = suspect.get(&blob.pack) else { return false };
-            let is_lost = !checked.found.iter().any(|found| found.contains(blob.number));
-            needed.extend((is_lost || !checked.is_intact).then_some(blob.pack));
-            is_lost
-        };
-        for segment in record.segments.iter().filter(|_| must_read || record.totals.omitted > 0) {
-            // One lost copy costs no object, but its pack is named.
-            segment.blobs().for_each(|blob| _ = is_lost(blob));
-            let Some(entries) = segment.read(packs)? else {
-                on_flaw(segment.flaw())?;
+    }
+    if let Err(error) = inventory.report(repository, to_report.into_iter().chain(packs.take_damaged())) {
+        on_finding(Finding::Unrecorded(&error));
+    }
+    files.iter().for_each(|name| on_finding(Finding::File(name)));
+    verified.damaged_files = files.len() as u64;
+    Ok(verified)
+}
+
+/// Returns the packs that are damaged, or lack live blobs.
+fn check_packs(
+    repository: &Repository,
+    live: &LiveBlobs,
+    inventory: &Inventory,
+    packs: &Packs,
+    is_quick: bool,
+    verified: &mut Verified,
+    on_finding: &mut dyn FnMut(Finding<'_>),
+) -> Result<BTreeMap<PackId, Checked>> {
+    let wanted: Vec<_> = live.packs.iter().filter(|(pack, _)| !is_quick || !inventory.is_intact(**pack)).collect();
+    let total = wanted.iter().flat_map(|(pack, _)| inventory.files_of(**pack)).map(|file| file.name.size).sum();
+    let check = |(pack, blobs): &(&PackId, &BlobSet)| {
+        packs.following_rewrites(**pack, || {
+            let mut checked = Checked { found: Vec::new(), is_intact: true, bytes: 0 };
+            for file in packs.list(**pack)? {
+                let (found, is_intact) = packs.check(file.name, blobs)?;
+                checked.found.push(found);
+                checked.is_intact &= is_intact;
+                checked.bytes += file.name.size;
+            }
+            Ok(checked)
+        })
+    };
+    let mut suspect = BTreeMap::new();
+    for batch in wanted.chunks(4 * PACKS_IN_FLIGHT) {
+        for ((pack, blobs), checked) in batch.iter().zip(parallel::map(batch, PACKS_IN_FLIGHT, check)?) {
+            verified.read_bytes += checked.bytes;
+            if !checked.is_intact || !checked.found.contains(blobs) {
+                suspect.insert(**pack, checked);
                 continue;
-            };
-            for (key, content) in entries.iter() {
-                if let Content::Omitted(reason) = content {
-                    on_flaw(Flaw::Omitted { key: key.to_owned(), reason: reason.clone() })?;
-                } else if content.blobs().filter(|blob| is_lost(blob)).count() > 0 {
-                    on_flaw(Flaw::DamagedRecord(key.to_owned()))?;
-                }
+            }
+            // Somebody has repaired it from a copy. A report that stays only causes needless uploads.
+            for report in inventory.reports.get(pack).into_iter().flatten() {
+                let _ = repository.storage.delete(report);
             }
         }
-        Ok((damaged, needed))
+        on_finding(Finding::Progress(verified.read_bytes, total));
     }
+    Ok(suspect)
+}
+
+/// Reports the flaws of a run, and returns the names of its damaged files and packs.
+fn check_run(
+    repository: &Repository,
+    id: RunId,
+    files: &RunFiles,
+    (suspect, must_read): (&BTreeMap<PackId, Checked>, bool),
+    packs: &Packs,
+    on_flaw: &mut dyn FnMut(Flaw) -> Result<()>,
+) -> Result<(Vec<String>, BTreeSet<PackId>)> {
+    let mut damaged = Vec::new();
+    let mut intact = None;
+    for file in END_FILES {
+        match repository.read_run_file::<RunRecord>(id, file) {
+            Ok(Some(record)) => intact = Some(record),
+            // The run is about to write its second copy, or a prune is removing it.
+            Err(RepositoryError::Removed(_))
+                if is_running(files, intact.as_ref().map(|record| &record.header), ABANDONED_AFTER)
+                    || !repository.files_of_run(id)?.has(RunFile::Begin) => {}
+            Ok(None) | Err(RepositoryError::Removed(_)) => damaged.push(file.name(id)),
+            Err(error) => return Err(error),
+        }
+    }
+    let Some(record) = intact else {
+        return on_flaw(Flaw::Gap("both copies of its record are missing or damaged".to_owned()))
+            .map(|()| (damaged, BTreeSet::new()));
+    };
+    // Otherwise the next verification reports the same. A second copy would make a cancelled run valid.
+    let is_missing = |file: &RunFile| !files.has(*file) && damaged.contains(&file.name(id));
+    for file in END_FILES.into_iter().filter(is_missing).filter(|_| !files.has(RunFile::Cancel)) {
+        let _ = repository.write_run_file(id, file, &record);
+    }
+    record.gaps.iter().try_for_each(|reason| on_flaw(Flaw::Gap(reason.clone())))?;
+    let mut needed = BTreeSet::new();
+    let mut is_lost = |blob: &Blob| {
+        let Some(checked) = suspect.get(&blob.pack) else { return false };
+        let is_lost = !checked.found.iter().any(|found| found.contains(blob.number));
+        needed.extend((is_lost || !checked.is_intact).then_some(blob.pack));
+        is_lost
+    };
+    for segment in record.segments.iter().filter(|_| must_read || record.totals.omitted > 0) {
+        // One lost copy costs no object, but its pack is named.
+        segment.blobs().for_each(|blob| _ = is_lost(blob));
+        let Some(entries) = segment.read(packs)? else {
+            on_flaw(segment.flaw())?;
+            continue;
+        };
+        for (key, content) in entries.iter() {
+            if let Content::Omitted(reason) = content {
+                on_flaw(Flaw::Omitted { key: key.to_owned(), reason: reason.clone() })?;
+            } else if content.blobs().filter(|blob| is_lost(blob)).count() > 0 {
+                on_flaw(Flaw::DamagedRecord(key.to_owned()))?;
+            }
+        }
+    }
+    Ok((damaged, needed))
 }

@@ -4,14 +4,13 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use futures_util::{TryStreamExt, future::try_join_all, stream::FuturesOrdered};
-use star_client::Object;
+use star_client::{ClientError, ListEntry, Object, ObjectInfo, StarClient, Version};
 use star_core::object::is_system;
 use star_s3::restore::content_of_copy;
 use tokio::task::JoinSet;
 
 use super::{
     Outcome, Value,
-    descriptions::Descriptions,
     object::{Found, Target, Wanted, is_same_description},
     sharing::{Earlier, Original, Started},
     source::fetch_all,
@@ -28,6 +27,7 @@ const IN_FLIGHT_BYTES: u64 = 16 << 20;
 /// The maximum number of objects in a batch.
 const BATCH_OBJECTS: usize = 64;
 const BATCH_BYTES: u64 = 1 << 20;
+const PAGE_KEYS: u32 = 1000;
 
 type Batch = Vec<(Wanted, Bytes)>;
 
@@ -252,4 +252,30 @@ async fn put_all(target: &Target, batch: Batch, found: Vec<Found>) -> Result<Vec
     });
     let outcomes: Vec<_> = writes.collect::<FuturesOrdered<_>>().try_collect().await?;
     Ok(outcomes.into_iter().flatten().collect())
+}
+
+/// One page of the cluster's listing. Taking attributes and expiry times from it saves one request for each key.
+#[derive(Default)]
+struct Descriptions {
+    entries: Vec<ListEntry>,
+    is_last: bool,
+}
+
+impl Descriptions {
+    /// Returns whether a key sorts after this page.
+    fn ends_before(&self, key: &str) -> bool {
+        !self.is_last && self.entries.last().is_none_or(|last| last.key.as_str() < key)
+    }
+
+    /// Fetches the page that follows a key.
+    async fn after(client: &StarClient, key: Option<&str>) -> Result<Self, ClientError> {
+        let page = client.scan("", "", key, PAGE_KEYS).await?;
+        Ok(Self { entries: page.entries, is_last: !page.more })
+    }
+
+    /// Returns the description of one version of a key, if the page has it.
+    fn get(&self, key: &str, version: Version) -> Option<&ObjectInfo> {
+        let at = self.entries.binary_search_by(|entry| entry.key.as_str().cmp(key)).ok()?;
+        self.entries[at].object.as_ref().filter(|info| info.version == version)
+    }
 }
