@@ -95,44 +95,42 @@ fn as_strings(data: &[u8], descr: &str, size: usize) -> Vec<u8> {
     out
 }
 
-impl Tensor {
-    /// Its `.npy` file. Types that numpy lacks are stored as FP32, strings as bytes of one length.
-    pub fn to_npy(&self) -> Vec<u8> {
-        let mut data = self.data.clone();
-        let descr = match self.datatype {
-            Datatype::Bytes => {
-                let strings = strings(&self.data).unwrap_or_default();
-                let longest = strings.iter().map(|string| string.len()).max().unwrap_or(0).max(1);
-                data = Vec::with_capacity(strings.len() * longest);
-                for (number, string) in strings.iter().enumerate() {
-                    data.extend_from_slice(string);
-                    data.resize((number + 1) * longest, 0);
-                }
-                format!("|S{longest}")
+/// Writes an array.
+pub(crate) fn write(tensor: &Tensor) -> Vec<u8> {
+    let mut data = tensor.data.clone();
+    let descr = match tensor.datatype {
+        Datatype::Bytes => {
+            let strings = strings(&tensor.data).unwrap_or_default();
+            let longest = strings.iter().map(|string| string.len()).max().unwrap_or(0).max(1);
+            data = Vec::with_capacity(strings.len() * longest);
+            for (number, string) in strings.iter().enumerate() {
+                data.extend_from_slice(string);
+                data.resize((number + 1) * longest, 0);
             }
-            // The upper half of an FP32.
-            Datatype::Bf16 => {
-                data = self.data.as_chunks::<2>().0.iter().flat_map(|half| [0, 0, half[0], half[1]]).collect();
-                Datatype::Fp32.npy().to_owned()
-            }
-            datatype => datatype.npy().to_owned(),
-        };
-        let mut header = format!("{{'descr': '{descr}', 'fortran_order': False, 'shape': (");
-        for size in &self.shape {
-            let _ = write!(header, "{size}, ");
+            format!("|S{longest}")
         }
-        header.push_str("), }");
-        // numpy reads `(2, )`, but an empty shape has no comma.
-        let before = MAGIC.len() + 4;
-        let filled = (before + header.len() + 1).next_multiple_of(ALIGN) - before - 1;
-        let header = format!("{header:filled$}\n");
-        let mut file = MAGIC.to_vec();
-        file.extend_from_slice(&[1, 0]);
-        file.extend_from_slice(&(header.len() as u16).to_le_bytes());
-        file.extend_from_slice(header.as_bytes());
-        file.append(&mut data);
-        file
+        // The upper half of an FP32.
+        Datatype::Bf16 => {
+            data = tensor.data.as_chunks::<2>().0.iter().flat_map(|half| [0, 0, half[0], half[1]]).collect();
+            Datatype::Fp32.npy().to_owned()
+        }
+        datatype => datatype.npy().to_owned(),
+    };
+    let mut header = format!("{{'descr': '{descr}', 'fortran_order': False, 'shape': (");
+    for size in &tensor.shape {
+        let _ = write!(header, "{size}, ");
     }
+    header.push_str("), }");
+    // numpy reads `(2, )`, but an empty shape has no comma.
+    let before = MAGIC.len() + 4;
+    let filled = (before + header.len() + 1).next_multiple_of(ALIGN) - before - 1;
+    let header = format!("{header:filled$}\n");
+    let mut file = MAGIC.to_vec();
+    file.extend_from_slice(&[1, 0]);
+    file.extend_from_slice(&(header.len() as u16).to_le_bytes());
+    file.extend_from_slice(header.as_bytes());
+    file.append(&mut data);
+    file
 }
 
 #[cfg(test)]

@@ -2,6 +2,8 @@
 
 use serde_json::{Number, Value, json};
 
+use crate::npy;
+
 /// The type of a tensor's elements.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(missing_docs, reason = "they are what they are called in the protocol")]
@@ -161,6 +163,11 @@ impl Tensor {
             }
         }
         if self.shape.is_empty() { values.pop().unwrap_or_default() } else { Value::Array(values) }
+    }
+
+    /// Its `.npy` file. Types that numpy lacks are stored as FP32, strings as bytes of one length.
+    pub fn to_npy(&self) -> Vec<u8> {
+        npy::write(self)
     }
 }
 
