@@ -3,7 +3,6 @@
 mod catalog;
 mod chunks;
 mod guard;
-mod system;
 pub(crate) mod trailer;
 
 use std::{
@@ -18,10 +17,23 @@ pub use self::{
     catalog::Catalog,
     chunks::{CHUNK_BYTES, CHUNKS_MAX, ChunkRange, ChunkRanges, INTERNAL_PREFIX, Run, RunId, is_internal, salted},
     guard::Guard,
-    system::{SYSTEM_PREFIX, is_system},
     trailer::{NewTrailer, Trailer},
 };
 use crate::{ids::Version, store::Encoding};
+
+/// The beginning of every system key: a noncharacter and 128 random bits, so that no key of a user is reserved.
+///
+/// System keys are ordinary objects that hold the records of a service such as the S3 gateway.
+///
+/// Watches omit system keys, and so do lists whose prefix does not begin with this. Only an admin may write them. The records that belong
+/// to the objects under a prefix continue with that prefix, so that a backup of the prefix finds them.
+pub const SYSTEM_PREFIX: &str = "\u{10FFFF}s7Jd2QpWx9UeA4nVk5ChTw";
+
+/// Returns whether a key begins with [`SYSTEM_PREFIX`].
+#[inline]
+pub fn is_system(key: &str) -> bool {
+    key.as_bytes().first() == SYSTEM_PREFIX.as_bytes().first() && key.starts_with(SYSTEM_PREFIX)
+}
 
 /// What a writer may store beside an object's bytes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

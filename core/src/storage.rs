@@ -1,12 +1,9 @@
 //! A server's disks and its wait for absent servers: the fields `storage` and `placement` of its status.
 
-mod index_compaction;
-
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-pub use self::index_compaction::IndexCompactionStatus;
 use crate::{damage::JournalFindings, ids::StarId};
 
 /// The disks of one write thread, and the copies that it still has of stars that have moved away.
@@ -194,4 +191,25 @@ pub struct Wait {
     pub no_copy: bool,
     /// The time that is left of its announced maintenance, which may end before the wait.
     pub maintenance_ms: u64,
+}
+
+/// What compaction has yet to do in the key index of one write thread.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct IndexCompactionStatus {
+    /// An estimate of the bytes that deleted and replaced objects still take.
+    pub reclaimable_bytes: u64,
+    /// The bytes that the running compactions have yet to pass; 0 if none frees space now.
+    pub remaining_bytes: u64,
+    /// The entries that compactions of the present indexes have read since the server started.
+    pub processed_entries: u64,
+    /// The deletes that are only in the log and in memory, until a checkpoint writes them to the index.
+    pub pending_deletes: u64,
+    /// The last request of `star index compact` that the server has received since it started; 0 for none.
+    pub accepted_request: u64,
+    /// The last request whose compaction has ended in all intact indexes.
+    pub finished_request: u64,
+    /// Why compaction cannot proceed. The server keeps trying.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub error: String,
 }

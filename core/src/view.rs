@@ -3,22 +3,22 @@
 //! These types are stored as JSON, in the control plane and in journals. A change of a name or a meaning needs a new
 //! [`ClusterState::FORMAT`].
 
-mod copies;
 mod disaster;
-mod impairments;
 mod recovery;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 pub use self::{
     disaster::{LastView, Recovery},
-    impairments::{Impairment, Symptom},
     recovery::{Held, LogEnd, RecoveryGoal, Replayed, Returning},
 };
 use crate::{
-    ids::{Epoch, Incarnation, Seq, ServerId, StarId},
+    document::Revision,
+    ids::{Epoch, Incarnation, Seq, ServerId, StarId, Version},
+    migrate,
     note::Note,
 };
 
@@ -219,6 +219,30 @@ impl ServerRecord {
     pub fn lacks_journal(&self) -> bool {
         self.held.values().any(|held| held.incarnation != self.incarnation)
     }
+}
+
+/// Why a running server delays the writes of others. A greater symptom is more specific.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Symptom {
+    /// It often responds far later than the other servers. Its CPU, its disk or its network may be the cause.
+    Slow,
+    /// Its leader has waited for its acks for many seconds, while another follower was on time.
+    Overdue,
+    /// It keeps losing its lease, while the other servers keep theirs.
+    Flapping,
+}
+
+/// Something that a server reports as broken.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Impairment {
+    /// Its disk is slow or nearly full.
+    Disk,
+    /// It cannot reach this other server.
+    Link(ServerId),
+    /// This other server delays writes.
+    Peer(ServerId, Symptom),
+    /// It reports a peer, but its configuration forbids demotions.
+    DemotionOff,
 }
 
 /// What a living server has of a star that has no members any more. It changes nothing of that before it hears of a later view.
@@ -501,4 +525,349 @@ impl ClusterState {
     pub fn server(&self, id: ServerId) -> Option<&ServerRecord> {
         self.servers.get(usize::from(id.0)).filter(|server| server.id == id)
     }
+
+    /// The servers that are not removed.
+    pub fn present(&self) -> impl Iterator<Item = &ServerRecord> + Clone {
+        self.servers.iter().filter(|server| server.standing != Standing::Removed)
+    }
+
+    // The document
+
+    /// A cluster without servers, of so many stars without views. `cluster` tells it from every other cluster, also from
+    /// an earlier one of the same name.
+    pub fn new(cluster: impl Into<String>, stars: u16) -> Self {
+        let stars = (0..stars).map(|star| View { star: StarId(star), ..View::default() }).collect();
+        Self { format: Self::FORMAT, cluster: cluster.into(), stars, ..Self::default() }
+    }
+
+    /// The document: JSON, so that people can read it where it is kept.
+    pub fn encode(&self) -> Bytes {
+        serde_json::to_vec(self).expect("numbers, names and lists have a JSON form").into()
+    }
+
+    /// The state in a document; the error is a sentence for people.
+    pub fn decode(document: &[u8]) -> Result<Self, String> {
+        #[derive(Deserialize)]
+        struct Format {
+            format: u32,
+        }
+        let unreadable = |error| format!("cannot parse the cluster document: {error}");
+        let Format { format } = serde_json::from_slice(document).map_err(unreadable)?;
+        let state: Self = match format {
+            Self::FORMAT => serde_json::from_slice(document),
+            migrate::DOCUMENT_FORMAT => migrate::cluster_document(document),
+            _ => {
+                return Err(format!(
+                    "the cluster document has format {format}, but this program supports format {}. It was left unchanged; run the \
+                     version of Star that wrote it",
+                    Self::FORMAT
+                ));
+            }
+        }
+        .map_err(unreadable)?;
+        state.check()?;
+        Ok(state)
+    }
+
+    /// Whether this state makes sense by itself; the error is a sentence for people.
+    pub fn check(&self) -> Result<(), String> {
+        for (place, server) in self.servers.iter().enumerate() {
+            if usize::from(server.id.0) != place {
+                return Err(format!("server {} is listed at index {place}", server.id));
+            }
+            if self.servers[..place].iter().any(|other| other.name == server.name) {
+                return Err(format!("two servers are named {:?}", server.name));
+            }
+        }
+        for (place, view) in self.stars.iter().enumerate() {
+            if usize::from(view.star.0) != place {
+                return Err(format!("star {} is listed at index {place}", view.star));
+            }
+            self.check_view(view).map_err(|why| format!("the view of star {}: {why}", view.star))?;
+        }
+        Ok(())
+    }
+
+    fn check_view(&self, view: &View) -> Result<(), String> {
+        let named = || view.members.iter().chain(&view.learners).copied();
+        if let Some(unknown) = named().find(|id| self.server(*id).is_none()) {
+            return Err(format!("server {unknown} is not in the cluster"));
+        }
+        if let Some(twice) = named().find(|id| named().filter(|other| other == id).count() > 1) {
+            return Err(format!("server {twice} is listed twice"));
+        }
+        if let Some(stray) = view.joining.iter().find(|id| !view.is_member(**id)) {
+            return Err(format!("server {stray} is joining but is not a member"));
+        }
+        if let Some(stray) = view.leaving.iter().find(|id| !view.is_member(**id)) {
+            return Err(format!("server {stray} is leaving but is not a member"));
+        }
+        if !view.members.is_empty() && !view.serving().any(|id| id == view.leader) {
+            return Err(format!("its leader {} is not one of its serving members", view.leader));
+        }
+        if !view.members.is_empty() && view.epoch == Epoch(0) {
+            return Err("it has members in epoch 0".into());
+        }
+        if view.founded > view.epoch || (!view.members.is_empty() && view.founded == Epoch(0)) {
+            return Err(format!("its creation epoch {} is invalid in epoch {}", view.founded, view.epoch));
+        }
+        Ok(())
+    }
+
+    /// Whether this, which the control plane shows under `revision`, is news to a server that knows `known`. The error says
+    /// that the plane has lost memory, or holds another cluster: what it shows must not be acted on.
+    pub fn is_news(&self, revision: Revision, known: Option<(Revision, &Self)>) -> Result<bool, String> {
+        let Some((known_revision, known)) = known else { return Ok(true) };
+        // A plane that forgot may have come to any revision since, so this is looked at even where nothing is new.
+        let (earlier, later) = if revision < known_revision { (self, known) } else { (known, self) };
+        later.check_follows(earlier)?;
+        if revision == known_revision && self != known {
+            return Err(format!("it holds a different state under the same revision {revision}"));
+        }
+        Ok(revision > known_revision)
+    }
+
+    /// Whether this may come after `earlier` in the history of one cluster. If not, the control plane has lost memory,
+    /// or holds another cluster, and no server may act on it; the error is a sentence for people.
+    pub fn check_follows(&self, earlier: &Self) -> Result<(), String> {
+        if self.cluster != earlier.cluster {
+            return Err(format!(
+                "it holds cluster {:?}, but this server belongs to {:?}",
+                self.cluster, earlier.cluster
+            ));
+        }
+        if self.servers.len() < earlier.servers.len() || self.stars.len() != earlier.stars.len() {
+            return Err("it lists fewer servers, or a different number of stars, than before".into());
+        }
+        for (view, before) in self.stars.iter().zip(&earlier.stars) {
+            if view.epoch < before.epoch || view.founded < before.founded {
+                return Err(format!(
+                    "star {} went back from epoch {} to epoch {}",
+                    view.star, before.epoch, view.epoch
+                ));
+            }
+            if view.epoch == before.epoch && view != before && !migrate::is_same_view(view, before) {
+                return Err(format!("star {} has two different views in epoch {}", view.star, view.epoch));
+            }
+        }
+        Ok(())
+    }
+
+    // Impairments
+    //
+    // What keeps a running server out of views: it is a witness, it is demoted, or it or its peers report something as broken.
+
+    /// Returns whether the server with this id is a [witness](ServerRecord::is_witness).
+    pub fn is_witness(&self, id: ServerId) -> bool {
+        self.server(id).is_some_and(ServerRecord::is_witness)
+    }
+
+    /// Returns whether a server asks to be left out of all views, because its disk is in trouble or it is a witness.
+    pub fn is_ailing(&self, id: ServerId) -> bool {
+        self.server(id).is_some_and(|server| server.disk_trouble || server.witness)
+    }
+
+    /// Returns whether the server with this id is [demoted](ServerRecord::is_demoted).
+    pub fn is_demoted(&self, id: ServerId) -> bool {
+        self.server(id).is_some_and(ServerRecord::is_demoted)
+    }
+
+    /// Returns the servers that report that this one delays writes. A report counts only while its author holds a lease.
+    pub fn reporters_of(&self, id: ServerId) -> impl Iterator<Item = (&ServerRecord, Symptom)> {
+        self.present().filter_map(move |reporter| Some((reporter, reporter.symptom_of(id)?)))
+    }
+
+    /// Returns whether two live servers reach each other, as both report it. An [ailing](Self::is_ailing) one does not reach itself.
+    pub fn reach(&self, one: ServerId, other: ServerId) -> bool {
+        let cannot = |from, to| self.server(from).is_some_and(|server| server.unreachable.contains(&to));
+        if one == other { !self.is_ailing(one) } else { !cannot(one, other) && !cannot(other, one) }
+    }
+
+    // Copies
+    //
+    // The minimum number of copies of a write. A copy is a holder of the shard, and the write threads of one machine count once.
+
+    /// Counts the machines of these servers.
+    pub fn machines(&self, servers: impl IntoIterator<Item = ServerId>) -> usize {
+        let records = servers.into_iter().filter_map(|id| self.server(id));
+        records.map(ServerRecord::machine_name).collect::<BTreeSet<_>>().len()
+    }
+
+    /// Returns the minimum number of copies that the cluster's settings call for, which is at least 1.
+    ///
+    /// `replicas` is `None` for all servers. `configured` is `replication.min_copies`, with 0 for automatic.
+    pub fn wanted_min_copies(&self, replicas: Option<usize>, configured: usize) -> usize {
+        let replicas = replicas.unwrap_or(usize::MAX);
+        let registered = self.machines(self.data_servers().map(|server| server.id));
+        let automatic = if registered.min(replicas) >= 3 { 2 } else { 1 };
+        if configured == 0 { automatic } else { configured.min(replicas).max(1) }
+    }
+
+    /// Returns whether a shard with this view acknowledges no write, because it has fewer copies than [`Self::min_copies`].
+    pub fn lacks_copies(&self, view: &View) -> bool {
+        self.min_copies > 1 && self.machines(view.holders()) < self.min_copies
+    }
+
+    /// Returns the shards of which server `id` may have the last intact copy, with its write threads.
+    ///
+    /// It may have been a member of those, and no other holder both runs and is free of damage.
+    pub fn shards_relying_on(&self, id: ServerId, is_running: impl Fn(&ServerRecord) -> bool) -> Vec<StarId> {
+        let own = self.meant_by(id);
+        let may_have_copy = |view: &View| {
+            let is_forgotten = view.past.first().map_or(view.epoch, |past| past.epoch) > view.founded;
+            let mut members = view.past.iter().flat_map(|past| &past.members).chain(&view.members);
+            view.founded > Epoch(0) && !self.is_witness(id) && (is_forgotten || members.any(|one| own.contains(one)))
+        };
+        let has_intact_copy = |view: &View| {
+            let mut others = view.holders().filter(|one| !own.contains(one)).filter_map(|one| self.server(one));
+            others.any(|other| !other.has_damage && is_running(other))
+        };
+        self.stars.iter().filter(|view| may_have_copy(view) && !has_intact_copy(view)).map(|view| view.star).collect()
+    }
+
+    /// Returns whether no other server has or had a copy of a star, as far as its view shows. No replica can then repair it.
+    pub fn is_only_holder(&self, star: StarId, name: &str) -> bool {
+        let (Some(view), Some(own)) = (self.stars.get(usize::from(star.0)), self.server_named(name)) else {
+            return false;
+        };
+        let is_elsewhere =
+            |id: &ServerId| self.present().any(|other| other.id == *id && other.machine_name() != own.machine_name());
+        let mut former = view.past.iter().flat_map(|past| &past.members).chain(&view.last_holders);
+        view.members.iter().chain(&view.learners).all(|id| *id == own.id) && !former.any(is_elsewhere)
+    }
+
+    /// Returns whether a damaged journal blocks a star of the only server. Only an operator can end that.
+    pub fn awaits_operator(&self, view: &View) -> bool {
+        let machines = || self.present().map(ServerRecord::machine_name);
+        machines().min() == machines().max() && self.why_blocked(view).is_some()
+    }
+
+    // Recovery from journals: see `DESIGN/recovery.md`
+
+    /// The highest seq of a star that a restarted server is known to have committed.
+    pub fn committed_floor(&self, view: &View) -> Seq {
+        let logs = self.present().flat_map(|server| {
+            let posted = server.returning.as_ref().and_then(|returning| returning.logs.get(&view.star));
+            let held = server.held.get(&view.star).and_then(|held| held.end);
+            let claimed = server.doubtful.iter().filter(|claim| claim.star == view.star).filter_map(|claim| claim.log);
+            claimed.chain(held).chain(posted.map(|log| log.reached()))
+        });
+        let committed = logs.filter(|log| log.epoch >= view.history()).map(|log| log.committed);
+        let floors = self.present().filter_map(|server| Some(server.held.get(&view.star)?.floor));
+        committed.chain(floors).max().unwrap_or_default()
+    }
+
+    /// What a copy must hold for a star without members to resume from it.
+    pub fn recovery_goal(&self, view: &View) -> RecoveryGoal {
+        let last = self.present().filter(|server| view.last_holders.contains(&server.id));
+        let held = last.clone().filter_map(|server| Some((server, server.held.get(&view.star)?)));
+        if held.clone().next().is_none() {
+            return RecoveryGoal::Unguarded;
+        }
+        let ends = |is_exact| {
+            let served = held.clone().filter_map(|(server, held)| Some((server, view.served_by(held)?)));
+            served.filter(move |(_, served)| served.1 == is_exact).map(|(server, (end, _))| (server, end))
+        };
+        let floor = self.committed_floor(view);
+        let exact = ends(true).map(|(_, end)| end).filter(|end| end.ready >= floor);
+        if let Some(end) = exact.max_by_key(|end| end.rank()) {
+            return RecoveryGoal::Reach { end, is_exact: true };
+        }
+        let has_own_log = |(server, end): (&ServerRecord, LogEnd)| {
+            end.ready > Seq(0) && server.doubtful.iter().any(|claim| claim.covers(view, end))
+        };
+        // A mapped store that outlived its server has every write that the server applied.
+        let has_store = |server: &ServerRecord| server.claims.iter().any(|claim| claim.may_be_of(view) && claim.whole);
+        if ends(false).any(has_own_log) || last.clone().any(has_store) {
+            return RecoveryGoal::BestCopy;
+        }
+        match ends(false).map(|(_, end)| end).max_by_key(|end| end.rank()) {
+            // An empty log says little here: a server that had just copied the star may have lost all of the copy.
+            Some(end) if end.ready > Seq(0) || ends(false).count() == held.count() => {
+                RecoveryGoal::Reach { end, is_exact: false }
+            }
+            _ => RecoveryGoal::Unknown,
+        }
+    }
+
+    /// Why a star without members cannot resume from its journals, and what an operator can do. `None` if nothing is in its way.
+    pub fn why_blocked(&self, view: &View) -> Option<String> {
+        if !view.is_lost() {
+            return None;
+        }
+        if self.recovering(view.star).is_some() {
+            return self.why_not_recovered(view);
+        }
+        let holders = self.names(view.last_holders.iter().copied());
+        let cause = match self.recovery_goal(view) {
+            RecoveryGoal::Unguarded | RecoveryGoal::BestCopy => return None,
+            RecoveryGoal::Reach { end, .. } if end.ready == Seq(0) || self.has_copy(view, end) => return None,
+            RecoveryGoal::Reach { .. } => "are damaged, and no running server has supplied the missing records",
+            RecoveryGoal::Unknown => "are missing, older than the last run, or damaged at the end",
+        };
+        Some(format!(
+            "the journals of {holders} {cause}. Start all servers with their disks mounted and their files in place. If the data is \
+             gone, start a server with --lose-objects to continue with what is readable. `star status` names the command"
+        ))
+    }
+
+    /// Whether any server has reported a copy that covers this log.
+    pub fn has_copy(&self, view: &View, end: LogEnd) -> bool {
+        self.present().flat_map(|server| &server.doubtful).any(|claim| claim.covers(view, end))
+    }
+
+    // Disaster recovery: see `DESIGN/disaster.md`
+
+    /// Returns the last known view of a star that has had no members since a recovery.
+    pub fn recovering(&self, star: StarId) -> Option<&LastView> {
+        self.recovery.as_ref()?.stars.get(&star)
+    }
+
+    /// Returns whether the latest recovery has kept a server, and it was not removed since.
+    pub fn is_survivor(&self, server: &ServerRecord) -> bool {
+        let machine = server.machine_name();
+        self.recovery.as_ref().is_some_and(|recovery| recovery.survivors.contains(machine))
+            && self.server_named(machine).is_some_and(|first| first.standing != Standing::Removed)
+    }
+
+    /// Returns the survivors that have not registered since the latest recovery.
+    pub fn awaited_survivors(&self) -> impl Iterator<Item = ServerId> {
+        let is_awaited = |server: &&ServerRecord| self.recovery.iter().any(|one| one.awaited.contains(&server.name));
+        self.present().filter(is_awaited).map(|server| server.id)
+    }
+
+    /// Returns the version floor of a star that resumes or starts empty after a recovery. Lost servers may have issued lower ones.
+    pub fn version_floor_after_loss(&self) -> Version {
+        Version::of_generation(self.recovery.as_ref().map_or(0, |recovery| recovery.generation))
+    }
+
+    /// Chooses the copy from which a star resumes after a recovery, among those of the servers for which `counts` is true.
+    ///
+    /// Unless `accepts_loss`, the copy is intact. There is then none if a surviving holder should have a newer one, because resuming
+    /// would overwrite that holder's damaged or unmounted files.
+    pub fn surviving_copy(
+        &self,
+        view: &View,
+        accepts_loss: bool,
+        counts: impl Fn(ServerId) -> bool,
+    ) -> Option<(ServerId, Claim)> {
+        disaster::surviving_copy(self, view, accepts_loss, counts)
+    }
+
+    /// Explains why a star has not resumed since a recovery; `None` if it is about to.
+    fn why_not_recovered(&self, view: &View) -> Option<String> {
+        let awaited = self.names(self.awaited_survivors());
+        if !awaited.is_empty() {
+            return Some(format!("the recovery is waiting for the survivors {awaited}. Start them"));
+        }
+        let is_missing = !self.recovery.as_ref()?.accepts_loss && self.surviving_copy(view, false, |_| true).is_none();
+        is_missing.then(|| {
+            "the recovery found no intact copy of their latest objects. Mount the survivors' disks and restart them. If the data is \
+             gone, start a server with --lose-objects to continue with what is readable"
+                .to_owned()
+        })
+    }
 }
+
+#[cfg(test)]
+mod tests;

@@ -9,8 +9,8 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-use super::{Claim, ClusterState, LogEnd, ServerRecord, Standing, View};
-use crate::ids::{Epoch, Seq, ServerId, StarId, Version};
+use super::{Claim, ClusterState, LogEnd, ServerRecord, View};
+use crate::ids::{Epoch, Seq, ServerId, StarId};
 
 /// The latest recovery of a cluster whose control plane had lost its majority.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -20,7 +20,7 @@ pub struct Recovery {
     pub id: u64,
     /// The first epoch of every star after the recovery.
     pub epoch: Epoch,
-    /// The lowest [generation](Version::generation) of new versions.
+    /// The lowest [generation](crate::ids::Version::generation) of new versions.
     pub generation: u32,
     /// The servers that may bring data from before the recovery. A name includes the server's other write threads.
     pub survivors: BTreeSet<String>,
@@ -80,82 +80,39 @@ impl Candidate<'_> {
     }
 }
 
-impl ClusterState {
-    /// Returns the last known view of a star that has had no members since a recovery.
-    pub fn recovering(&self, star: StarId) -> Option<&LastView> {
-        self.recovery.as_ref()?.stars.get(&star)
-    }
-
-    /// Returns whether the latest recovery has kept a server, and it was not removed since.
-    pub fn is_survivor(&self, server: &ServerRecord) -> bool {
-        let machine = server.machine_name();
-        self.recovery.as_ref().is_some_and(|recovery| recovery.survivors.contains(machine))
-            && self.server_named(machine).is_some_and(|first| first.standing != Standing::Removed)
-    }
-
-    /// Returns the survivors that have not registered since the latest recovery.
-    pub fn awaited_survivors(&self) -> impl Iterator<Item = ServerId> {
-        let is_awaited = |server: &&ServerRecord| self.recovery.iter().any(|one| one.awaited.contains(&server.name));
-        self.present().filter(is_awaited).map(|server| server.id)
-    }
-
-    /// Returns the version floor of a star that resumes or starts empty after a recovery. Lost servers may have issued lower ones.
-    pub fn version_floor_after_loss(&self) -> Version {
-        Version::of_generation(self.recovery.as_ref().map_or(0, |recovery| recovery.generation))
-    }
-
-    /// Chooses the copy from which a star resumes after a recovery, among those of the servers for which `counts` is true.
-    ///
-    /// Unless `accepts_loss`, the copy is intact. There is then none if a surviving holder should have a newer one, because resuming
-    /// would overwrite that holder's damaged or unmounted files.
-    pub fn surviving_copy(
-        &self,
-        view: &View,
-        accepts_loss: bool,
-        counts: impl Fn(ServerId) -> bool,
-    ) -> Option<(ServerId, Claim)> {
-        let last = self.recovering(view.star)?;
-        let is_holder = |server: &ServerRecord| last.holders.contains(&server.name) && self.is_survivor(server);
-        let mut copies = Vec::new();
-        for server in self.present().filter(|server| counts(server.id)) {
-            for claim in server.claims.iter().chain(&server.doubtful).filter(|claim| claim.may_be_of(view)) {
-                // The mapped store of a missing journal lacks the evicted values, and the journal's disk may be mounted later.
-                let lacks_journal = server.durable && claim.log.is_none() && !claim.is_exact();
-                let is_intact = claim.whole && !lacks_journal;
-                if is_intact || (accepts_loss && (claim.damaged || lacks_journal)) {
-                    let is_current = is_intact && is_holder(server);
-                    copies.push(Candidate { server: server.id, claim, is_intact, is_current });
-                }
+/// See [`ClusterState::surviving_copy`].
+pub(super) fn surviving_copy(
+    state: &ClusterState,
+    view: &View,
+    accepts_loss: bool,
+    counts: impl Fn(ServerId) -> bool,
+) -> Option<(ServerId, Claim)> {
+    let last = state.recovering(view.star)?;
+    let is_holder = |server: &ServerRecord| last.holders.contains(&server.name) && state.is_survivor(server);
+    let mut copies = Vec::new();
+    for server in state.present().filter(|server| counts(server.id)) {
+        for claim in server.claims.iter().chain(&server.doubtful).filter(|claim| claim.may_be_of(view)) {
+            // The mapped store of a missing journal lacks the evicted values, and the journal's disk may be mounted later.
+            let lacks_journal = server.durable && claim.log.is_none() && !claim.is_exact();
+            let is_intact = claim.whole && !lacks_journal;
+            if is_intact || (accepts_loss && (claim.damaged || lacks_journal)) {
+                let is_current = is_intact && is_holder(server);
+                copies.push(Candidate { server: server.id, claim, is_intact, is_current });
             }
         }
-        if !accepts_loss && self.present().any(is_holder) && !copies.iter().any(|copy| copy.is_current) {
-            return None;
-        }
-        // Seqs are reassigned when a star resumes, and a store from before a reboot may have any mix of old pages.
-        let class = |copy: &Candidate<'_>| {
-            let is_of_history = copy.is_current || copy.claim.epoch >= view.history();
-            let is_superseded = copies.iter().any(|other| other.supersedes(copy));
-            (is_of_history && !is_superseded, copy.claim.log.is_some() || copy.claim.is_exact())
-        };
-        let furthest = copies.iter().max_by_key(|copy| (class(copy), copy.committed()))?;
-        let complete = copies.iter().filter(|copy| class(copy) == class(furthest) && copy.contains(furthest));
-        let best = complete.max_by_key(|copy| {
-            (copy.is_current, copy.claim.log.map(LogEnd::rank), copy.is_intact, Reverse(copy.server))
-        })?;
-        Some((best.server, *best.claim))
     }
-
-    /// Explains why a star has not resumed since a recovery; `None` if it is about to.
-    pub(super) fn why_not_recovered(&self, view: &View) -> Option<String> {
-        let awaited = self.names(self.awaited_survivors());
-        if !awaited.is_empty() {
-            return Some(format!("the recovery is waiting for the survivors {awaited}. Start them"));
-        }
-        let is_missing = !self.recovery.as_ref()?.accepts_loss && self.surviving_copy(view, false, |_| true).is_none();
-        is_missing.then(|| {
-            "the recovery found no intact copy of their latest objects. Mount the survivors' disks and restart them. If the data is \
-             gone, start a server with --lose-objects to continue with what is readable"
-                .to_owned()
-        })
+    if !accepts_loss && state.present().any(is_holder) && !copies.iter().any(|copy| copy.is_current) {
+        return None;
     }
+    // Seqs are reassigned when a star resumes, and a store from before a reboot may have any mix of old pages.
+    let class = |copy: &Candidate<'_>| {
+        let is_of_history = copy.is_current || copy.claim.epoch >= view.history();
+        let is_superseded = copies.iter().any(|other| other.supersedes(copy));
+        (is_of_history && !is_superseded, copy.claim.log.is_some() || copy.claim.is_exact())
+    };
+    let furthest = copies.iter().max_by_key(|copy| (class(copy), copy.committed()))?;
+    let complete = copies.iter().filter(|copy| class(copy) == class(furthest) && copy.contains(furthest));
+    let best = complete
+        .max_by_key(|copy| (copy.is_current, copy.claim.log.map(LogEnd::rank), copy.is_intact, Reverse(copy.server)))?;
+    Some((best.server, *best.claim))
 }

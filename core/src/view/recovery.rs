@@ -1,4 +1,4 @@
-//! Types in the cluster's metadata that record where each server's write-ahead log ends, and the rules that compare them. They ensure that
+//! Types in the cluster's metadata that record where each server's write-ahead log ends, and how two logs compare. They ensure that
 //! a star (shard) that lost all its members resumes only from a copy with every committed write.
 //!
 //! `DESIGN/recovery.md` has the rules and the safety argument.
@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{ClusterState, ServerRecord, Standing, View};
 use crate::ids::{Epoch, Incarnation, Seq, StarId};
 
 /// Where one server's log of a star ends.
@@ -137,83 +136,4 @@ pub enum RecoveryGoal {
     },
     /// No last holder knows where the log ended, so no copy can be proven to be complete.
     Unknown,
-}
-
-impl ClusterState {
-    /// The servers that are not removed.
-    pub fn present(&self) -> impl Iterator<Item = &ServerRecord> + Clone {
-        self.servers.iter().filter(|server| server.standing != Standing::Removed)
-    }
-
-    /// The highest seq of a star that a restarted server is known to have committed.
-    pub fn committed_floor(&self, view: &View) -> Seq {
-        let logs = self.present().flat_map(|server| {
-            let posted = server.returning.as_ref().and_then(|returning| returning.logs.get(&view.star));
-            let held = server.held.get(&view.star).and_then(|held| held.end);
-            let claimed = server.doubtful.iter().filter(|claim| claim.star == view.star).filter_map(|claim| claim.log);
-            claimed.chain(held).chain(posted.map(|log| log.reached()))
-        });
-        let committed = logs.filter(|log| log.epoch >= view.history()).map(|log| log.committed);
-        let floors = self.present().filter_map(|server| Some(server.held.get(&view.star)?.floor));
-        committed.chain(floors).max().unwrap_or_default()
-    }
-
-    /// What a copy must hold for a star without members to resume from it.
-    pub fn recovery_goal(&self, view: &View) -> RecoveryGoal {
-        let last = self.present().filter(|server| view.last_holders.contains(&server.id));
-        let held = last.clone().filter_map(|server| Some((server, server.held.get(&view.star)?)));
-        if held.clone().next().is_none() {
-            return RecoveryGoal::Unguarded;
-        }
-        let ends = |is_exact| {
-            let served = held.clone().filter_map(|(server, held)| Some((server, view.served_by(held)?)));
-            served.filter(move |(_, served)| served.1 == is_exact).map(|(server, (end, _))| (server, end))
-        };
-        let floor = self.committed_floor(view);
-        let exact = ends(true).map(|(_, end)| end).filter(|end| end.ready >= floor);
-        if let Some(end) = exact.max_by_key(|end| end.rank()) {
-            return RecoveryGoal::Reach { end, is_exact: true };
-        }
-        let has_own_log = |(server, end): (&ServerRecord, LogEnd)| {
-            end.ready > Seq(0) && server.doubtful.iter().any(|claim| claim.covers(view, end))
-        };
-        // A mapped store that outlived its server has every write that the server applied.
-        let has_store = |server: &ServerRecord| server.claims.iter().any(|claim| claim.may_be_of(view) && claim.whole);
-        if ends(false).any(has_own_log) || last.clone().any(has_store) {
-            return RecoveryGoal::BestCopy;
-        }
-        match ends(false).map(|(_, end)| end).max_by_key(|end| end.rank()) {
-            // An empty log says little here: a server that had just copied the star may have lost all of the copy.
-            Some(end) if end.ready > Seq(0) || ends(false).count() == held.count() => {
-                RecoveryGoal::Reach { end, is_exact: false }
-            }
-            _ => RecoveryGoal::Unknown,
-        }
-    }
-
-    /// Why a star without members cannot resume from its journals, and what an operator can do. `None` if nothing is in its way.
-    pub fn why_blocked(&self, view: &View) -> Option<String> {
-        if !view.is_lost() {
-            return None;
-        }
-        if self.recovering(view.star).is_some() {
-            return self.why_not_recovered(view);
-        }
-        let holders = self.names(view.last_holders.iter().copied());
-        let cause = match self.recovery_goal(view) {
-            RecoveryGoal::Unguarded | RecoveryGoal::BestCopy => return None,
-            RecoveryGoal::Reach { end, .. } if end.ready == Seq(0) || self.has_copy(view, end) => return None,
-            RecoveryGoal::Reach { .. } => "are damaged, and no running server has supplied the missing records",
-            RecoveryGoal::Unknown => "are missing, older than the last run, or damaged at the end",
-        };
-        Some(format!(
-            "the journals of {holders} {cause}. Start all servers with their disks mounted and their files in place. If the data is \
-             gone, start a server with --lose-objects to continue with what is readable. `star status` names the command"
-        ))
-    }
-
-    /// Whether any server has reported a copy that covers this log.
-    pub fn has_copy(&self, view: &View, end: LogEnd) -> bool {
-        self.present().flat_map(|server| &server.doubtful).any(|claim| claim.covers(view, end))
-    }
 }
