@@ -7,7 +7,6 @@ use std::{
 
 use star_core::{ids::ServerId, storage::Wait, time::Time};
 
-use super::Agent;
 use crate::{
     plan::{Leaders, Placement},
     view::{ClusterState, ServerRecord, Standing},
@@ -38,7 +37,7 @@ pub(super) struct Absences {
     pub(super) policy: PlacementPolicy,
     /// Whether each server is absent, and since when that is so.
     presence: BTreeMap<ServerId, (bool, Time)>,
-    waits: Vec<Wait>,
+    pub(super) waits: Vec<Wait>,
 }
 
 /// Returns whether a server cannot be a member of some stars for now.
@@ -137,20 +136,5 @@ impl Absences {
             placement.capacities =
                 state.servers.iter().filter_map(|server| Some((server.id, *sizes.get(&server.name)?))).collect();
         }
-    }
-}
-
-impl Agent {
-    /// Sets how long absent members are waited for, and how large the servers are.
-    pub fn set_placement(&mut self, policy: PlacementPolicy) {
-        if policy.no_copy != self.absences.policy.no_copy || policy.is_unread != self.absences.policy.is_unread {
-            self.tending.plan_again();
-        }
-        self.absences.policy = policy;
-    }
-
-    /// Returns the servers that are waited for, as of the last time that the views were planned.
-    pub fn waits(&self) -> &[Wait] {
-        &self.absences.waits
     }
 }

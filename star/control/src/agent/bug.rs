@@ -185,3 +185,31 @@ impl Bug {
         crate::plan::alive(state, &leases)
     }
 }
+
+/// A deliberate mistake in the use of the cluster's settings. It has an effect only with the cargo feature `planted-bugs`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SettingsBug {
+    /// The agent plans with the `replicas` of its own server.
+    OwnReplicasUsed,
+    /// The agent removes members by settings that it has read before the views.
+    OutdatedReplicasUsed,
+}
+
+impl SettingsBug {
+    /// All of them.
+    pub const ALL: [Self; 2] = [Self::OwnReplicasUsed, Self::OutdatedReplicasUsed];
+}
+
+/// A deliberate mistake in the treatment of witnesses. It has an effect only with the cargo feature `planted-bugs`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WitnessBug {
+    /// The planner takes a witness for an ordinary server.
+    WitnessGivenStar,
+    /// A witness counts among the servers that the first views wait for.
+    WitnessCountedAsCopy,
+}
+
+impl WitnessBug {
+    /// All of them.
+    pub const ALL: [Self; 2] = [Self::WitnessGivenStar, Self::WitnessCountedAsCopy];
+}

@@ -2,14 +2,13 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use star_core::{ids::StarId, planted::is_planted, time::Time, view::Replayed};
+use star_core::time::Time;
 
-use super::{Agent, AgentError, Bug, Call, ControlEvent, Effect, Found, Purpose, check_rollback};
+use super::{AgentError, ControlEvent, Effect, RollbackError};
 use crate::{
     lease::LeaseState,
-    plan::diverged_stars,
     plane::Revision,
-    view::{ClusterState, ServerRecord, Standing, View},
+    view::{ClusterState, ServerRecord},
 };
 
 /// The parts of an agent that work side by side.
@@ -26,7 +25,7 @@ pub(super) struct Knowledge {
     /// What is wanted since the last step began.
     pub(super) effects: Vec<Effect>,
     /// Only ever replaced by a state that may follow it.
-    known: Option<(Revision, Arc<ClusterState>)>,
+    pub(super) known: Option<(Revision, Arc<ClusterState>)>,
     /// What the server was told last; `None`: that it holds no lease.
     lease_until: Option<Time>,
     /// The parts whose latest call failed, and what that is.
@@ -46,134 +45,6 @@ enum Trouble {
     Unusable,
     /// The proof of a rollback, which explains every other trouble.
     RolledBack,
-}
-
-impl Agent {
-    /// Publishes a proof if `found` is an older state of the cluster than `known`.
-    ///
-    /// `found` must have a higher revision, or come from a read that began after `known` was read.
-    pub(super) fn report_older_state(&mut self, found: &Found, known: &ClusterState) -> Result<(), AgentError> {
-        // A server of another cluster proves nothing about this one.
-        let Some(state) = found.state.as_ref().ok().filter(|state| state.cluster == known.cluster) else {
-            return Ok(());
-        };
-        let Err(why) = check_rollback(Some(state), known) else {
-            return self.report_lost_writes(found.revision, state, &self.shards_with_lost_writes(state, known));
-        };
-        let what = format!("the control plane lost its state: {why}; restore its latest data to resume service");
-        self.report_rollback(found.revision, state, &what)
-    }
-
-    /// Returns the shards that have resumed since `known` without this running server, and without writes that it has committed.
-    ///
-    /// Where it is still a holder, the view change compares the logs.
-    fn shards_with_lost_writes(&self, state: &ClusterState, known: &ClusterState) -> Vec<StarId> {
-        let records = state.server_named(&self.me.name).zip(known.server_named(&self.me.name));
-        let Some((record, before)) = records.filter(|(record, _)| record.incarnation == self.me.incarnation) else {
-            return Vec::new();
-        };
-        let has_lost_place =
-            |view: &View| !before.missed.contains_key(&view.star) && view.holders().all(|id| id != record.id);
-        let logs = state.stars.iter().zip(&self.tending.copies.log_ends).filter(|(view, _)| has_lost_place(view));
-        diverged_stars(state, record, &logs.map(|(view, end)| (view.star, Replayed::Intact(*end))).collect())
-    }
-
-    /// Publishes the proof that these shards lack committed writes, if there are any.
-    pub(super) fn report_lost_writes(
-        &mut self,
-        revision: Revision,
-        state: &ClusterState,
-        shards: &[StarId],
-    ) -> Result<(), AgentError> {
-        if shards.is_empty() {
-            return Ok(());
-        }
-        let shards = shards.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ");
-        let what = format!("a journal has committed writes of stars {shards} that the cluster lacks");
-        self.report_rollback(revision, state, &what)
-    }
-
-    /// Publishes the proof of a rollback, and returns it as the error. Does nothing if this server's data has no claim on other servers.
-    ///
-    /// No agent accepts a document with [`ClusterState::rollback`], so no lease counts. The proof ends when the control plane's data is
-    /// replaced or recovered, or when a server starts with `--lose-objects`.
-    pub(super) fn report_rollback(
-        &mut self,
-        revision: Revision,
-        state: &ClusterState,
-        what: &str,
-    ) -> Result<(), AgentError> {
-        let is_removed = state.server_named(&self.me.name).is_some_and(|me| me.standing == Standing::Removed);
-        let is_alone = state.present().all(|server| server.name == self.me.name);
-        let is_ignored = is_planted("rollback-ignored")
-            || self.planted.has_bug(Bug::OldStateFollowed)
-            || self.planted.has_bug(Bug::DocumentForgotten);
-        if !self.me.journals || is_removed || is_alone || is_ignored {
-            return Ok(());
-        }
-        if let Some(proof) = &state.rollback {
-            return Err(AgentError::RolledBack(proof.clone()));
-        }
-        let name = self.me.machine_name();
-        let proof = format!(
-            "{what}. No server serves, because {name} has data that the cluster lacks. Stop all servers, and run `star server recover` on \
-             one that did not start from an older copy: see docs/operate/recover.md. Or give up that data: restart {name} with \
-             --lose-objects"
-        );
-        self.write_rollback(revision, state, Some(proof.clone()));
-        Err(AgentError::RolledBack(proof))
-    }
-
-    /// Keeps a server from registering in a cluster that was rolled back. With `--lose-objects`, it removes the proof for its next attempt.
-    pub(super) fn check_not_rolled_back(&mut self, revision: Revision, state: &ClusterState) -> Result<(), AgentError> {
-        let Some(proof) = state.rollback.clone() else { return Ok(()) };
-        if self.store.lose_objects {
-            self.write_rollback(revision, state, None);
-        }
-        Err(AgentError::RolledBack(proof))
-    }
-
-    fn write_rollback(&mut self, expected: Revision, state: &ClusterState, rollback: Option<String>) {
-        let after = Arc::new(ClusterState { rollback, ..state.clone() });
-        let call = Call::Set { expected, after, unleased: Vec::new() };
-        self.ask(Purpose::Rollback, call, Some(self.config.lease.useful()));
-    }
-
-    /// Takes in a document and tells the server, unless it is known already. Refuses what cannot belong to the same history.
-    pub(super) fn accept(&mut self, found: Found) -> Result<(), AgentError> {
-        let earlier = self.known().filter(|known| known.0 < found.revision).map(|known| Arc::clone(known.1));
-        if let Some(Err(proof)) = earlier.map(|earlier| self.report_older_state(&found, &earlier)) {
-            self.keeping.give_up_lease();
-            return Err(proof);
-        }
-        let state = found.state.map_err(AgentError::Forgot)?;
-        let known = self.known().map(|(revision, state)| (revision, &**state));
-        let follows_all =
-            self.planted.has_bug(Bug::OldStateFollowed) && known.is_none_or(|known| known.0 != found.revision);
-        let is_news = if follows_all { Ok(true) } else { state.is_news(found.revision, known) };
-        if is_news == Ok(false) {
-            return Ok(());
-        }
-        if let Some(proof) = &state.rollback {
-            self.keeping.give_up_lease();
-            return Err(AgentError::RolledBack(proof.clone()));
-        }
-        is_news.map_err(AgentError::Forgot)?;
-        match state.server_named(&self.me.name) {
-            None => return Err(AgentError::Forgot(format!("it has no record of server {:?}", self.me.name))),
-            Some(record) if record.incarnation != self.me.incarnation && !follows_all => {
-                let (name, addr, pid) = (record.name.clone(), record.addr.clone(), record.pid);
-                return Err(AgentError::Superseded { name, addr, pid });
-            }
-            Some(record) if record.standing == Standing::Removed => {
-                return Err(AgentError::Removed { name: record.name.clone() });
-            }
-            Some(_) => {}
-        }
-        self.knowledge.known = Some((found.revision, Arc::clone(&state)));
-        self.knowledge.tell(ControlEvent::Cluster(state));
-        Ok(())
-    }
 }
 
 impl Knowledge {
@@ -272,6 +143,28 @@ impl Knowledge {
 
     pub(super) fn tell(&mut self, event: ControlEvent) {
         self.effects.push(Effect::Tell(event));
+    }
+}
+
+/// Checks that the control plane's `state` is not older than `recorded`, the state that a server saw before it restarted.
+///
+/// A rollback cannot be detected if the states differ only in what servers report about themselves.
+pub fn check_rollback(state: Option<&ClusterState>, recorded: &ClusterState) -> Result<(), RollbackError> {
+    let state = state.ok_or_else(|| RollbackError::NoCluster(recorded.cluster.clone()))?;
+    state.check_follows(recorded).map_err(RollbackError::Diverged)?;
+    let mut servers = state.servers.iter().zip(&recorded.servers);
+    // A shard that resumed after `recorded` did so in a later epoch. This holds however far its epoch has advanced since.
+    for (new, old) in servers.clone().filter(|_| state.recovery == recorded.recovery) {
+        for (star, resumed) in new.missed.iter().filter(|(star, resumed)| old.missed.get(star) != Some(resumed)) {
+            if let Some(known) = recorded.stars.get(usize::from(star.0)).filter(|known| known.epoch >= resumed.0) {
+                let why = format!("shard {star} resumed in epoch {}, but had reached epoch {}", resumed.0, known.epoch);
+                return Err(RollbackError::Diverged(why));
+            }
+        }
+    }
+    match servers.find(|(new, old)| new.incarnation < old.incarnation) {
+        Some((server, _)) => Err(RollbackError::StaleServer(server.name.clone())),
+        None => Ok(()),
     }
 }
 

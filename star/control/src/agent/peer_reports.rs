@@ -16,7 +16,6 @@ use star_core::{
 };
 use tracing::{info, warn};
 
-use super::Agent;
 use crate::{
     plan::DemotionBug,
     view::{ClusterState, ServerRecord},
@@ -93,31 +92,14 @@ impl Peer {
 #[derive(Debug, Default)]
 pub(super) struct PeerReports {
     /// Whether this server's configuration allows demotions. `None` if it reports nobody.
-    allows_demotion: Option<bool>,
+    pub(super) allows_demotion: Option<bool>,
     /// The peers that delay writes, as the server has measured it.
-    slow: Vec<(ServerId, Symptom)>,
+    pub(super) slow: Vec<(ServerId, Symptom)>,
     peers: BTreeMap<ServerId, Peer>,
     /// When this server, or half of all servers, last had no lease. Losses around that time are the control plane's.
     outage_at: Time,
     is_demoted: bool,
     pub(super) bug: Option<DemotionBug>,
-}
-
-impl Agent {
-    /// Makes the agent report peers that delay writes. Unless it `allows_demotion`, its reports forbid that.
-    pub fn report_peers(&mut self, allows_demotion: bool) {
-        self.peer_reports.allows_demotion = Some(allows_demotion);
-    }
-
-    /// Sets the peers that delay the server's writes. The agent reads them at least once in a lease.
-    pub fn set_slow_peers(&mut self, slow: &[(ServerId, Symptom)]) {
-        slow.clone_into(&mut self.peer_reports.slow);
-    }
-
-    /// Plants a bug, so that a test can show that it is detected.
-    pub fn plant_demotion_bug(&mut self, bug: Option<DemotionBug>) {
-        self.peer_reports.bug = bug.filter(|_| star_core::planted::IS_ENABLED);
-    }
 }
 
 impl PeerReports {

@@ -11,7 +11,6 @@ use star_core::{
     time::Time,
 };
 
-use super::Agent;
 use crate::{
     plan::{MoveBug, Spaces},
     view::ClusterState,
@@ -23,10 +22,10 @@ const MEASUREMENT_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Debug, Default)]
 pub(super) struct Measurements {
     /// By the servers' names. `None` if space does not count.
-    published: Option<BTreeMap<String, Space>>,
+    pub(super) published: Option<BTreeMap<String, Space>>,
     /// When each running incarnation was first seen without a measurement.
     missing_since: BTreeMap<(ServerId, Incarnation), Time>,
-    bug: Option<MoveBug>,
+    pub(super) bug: Option<MoveBug>,
     /// This server's size in the latest plan; 0 if sizes did not count.
     pub(super) size_bytes: u64,
 }
@@ -47,25 +46,5 @@ impl Measurements {
         let awaited = self.missing_since.iter().filter(|(_, since)| now.since(**since) < MEASUREMENT_TIMEOUT);
         spaces.unmeasured = awaited.map(|((id, _), _)| *id).collect();
         spaces
-    }
-}
-
-impl Agent {
-    /// Makes the planner admit moves by these measurements, which are by the servers' names.
-    pub fn set_spaces(&mut self, spaces: Option<BTreeMap<String, Space>>) {
-        if spaces != self.measurements.published {
-            self.measurements.published = spaces;
-            self.tending.plan_again();
-        }
-    }
-
-    /// Plants a bug, so that a test can show that it is detected.
-    pub fn plant_move_bug(&mut self, bug: Option<MoveBug>) {
-        self.measurements.bug = bug;
-    }
-
-    /// Returns this server's size in the latest plan; 0 if sizes did not count.
-    pub(crate) fn size_bytes(&self) -> u64 {
-        self.measurements.size_bytes
     }
 }

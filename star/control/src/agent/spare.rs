@@ -4,13 +4,17 @@ use std::collections::BTreeSet;
 
 use star_core::ids::ServerId;
 
-use super::Agent;
 use crate::view::{ClusterState, ServerRecord, View};
 
 /// Returns whether server `me` is in no view, although nothing keeps it out of the stars.
 ///
 /// A server without which a star can never have its replicas is no spare. It may be waiting for space.
-fn is_available(state: &ClusterState, me: ServerId, replicas: Option<usize>, alive: &BTreeSet<ServerId>) -> bool {
+pub(super) fn is_available(
+    state: &ClusterState,
+    me: ServerId,
+    replicas: Option<usize>,
+    alive: &BTreeSet<ServerId>,
+) -> bool {
     let others = state.data_servers().filter(|other| !state.share_machine(other.id, me));
     let machines: BTreeSet<&str> = others.map(ServerRecord::machine_name).collect();
     let has_enough_others = replicas.is_some_and(|replicas| machines.len() >= replicas);
@@ -22,26 +26,6 @@ fn is_available(state: &ClusterState, me: ServerId, replicas: Option<usize>, ali
             && view.members.iter().all(|id| state.reach(*id, me))
     };
     state.server(me).is_some_and(|server| !server.lacks_journal()) && state.stars.iter().all(could_join)
-}
-
-impl Agent {
-    /// Records the outcome of a poll. `is_final`: the planner has changed nothing, and had all its inputs or time to get them.
-    ///
-    /// A spare stays one while the planner changes the views of other servers.
-    pub(super) fn update_spare(
-        &mut self,
-        state: &ClusterState,
-        replicas: Option<usize>,
-        alive: &BTreeSet<ServerId>,
-        is_final: bool,
-    ) {
-        self.is_spare = (self.is_spare || is_final) && is_available(state, self.me.id, replicas, alive);
-    }
-
-    /// Returns whether the server is in no star because the planner has none for it.
-    pub(crate) fn is_spare(&self) -> bool {
-        self.is_spare
-    }
 }
 
 #[cfg(test)]

@@ -8,7 +8,6 @@ use std::time::Duration;
 use star_core::{ids::ServerId, planted::is_planted, time::Time};
 use tracing::{error, info};
 
-use super::Agent;
 use crate::{
     lease::LeaseConfig,
     view::{ClusterState, View},
@@ -30,20 +29,8 @@ pub(super) struct Watchdog {
     withholds_lease: bool,
 }
 
-impl Agent {
-    /// Sets the number of ticks that the server's thread has taken, or `None` if it needs no watching. An idle one takes a few a second.
-    pub(crate) fn set_server_ticks(&mut self, ticks: Option<u64>) {
-        self.watchdog.record_ticks(ticks);
-    }
-
-    /// Returns whether the server's thread hangs, also if it delays no star.
-    pub(crate) fn server_hangs(&self) -> bool {
-        self.watchdog.hangs(&self.config.lease)
-    }
-}
-
 impl Watchdog {
-    fn record_ticks(&mut self, ticks: Option<u64>) {
+    pub(super) fn record_ticks(&mut self, ticks: Option<u64>) {
         if std::mem::replace(&mut self.ticks, ticks) != ticks {
             self.silence = Duration::ZERO;
             if std::mem::take(&mut self.withholds_lease) {
@@ -52,7 +39,7 @@ impl Watchdog {
         }
     }
 
-    fn hangs(&self, lease: &LeaseConfig) -> bool {
+    pub(super) fn hangs(&self, lease: &LeaseConfig) -> bool {
         self.silence >= SILENCE_MIN.max(lease.ttl * SILENT_LEASES)
     }
 

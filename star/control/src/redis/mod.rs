@@ -13,12 +13,16 @@
 mod connection;
 mod failure;
 mod files;
-mod scripts;
 mod url;
 
-use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    fmt,
+    sync::{Arc, LazyLock},
+    time::Duration,
+};
 
-use ::redis::{RedisResult, ScriptInvocation};
+use ::redis::{RedisResult, Script, ScriptInvocation};
 use bytes::Bytes;
 use star_core::ids::Incarnation;
 
@@ -34,6 +38,14 @@ use crate::{
         newer,
     },
 };
+
+// Redis runs a script as one step, with one time.
+static GET: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("get.lua")));
+static COMPARE_AND_SET: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("compare_and_set.lua")));
+static ACQUIRE: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("acquire.lua")));
+static RENEW: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("renew.lua")));
+static RELEASE: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("release.lua")));
+static LEASES: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("leases.lua")));
 
 /// Which Redis, and how long to wait for it.
 #[derive(Clone, Debug)]
@@ -196,7 +208,7 @@ impl RedisPlane {
 
 impl ControlPlane for RedisPlane {
     async fn get(&self, key: &str) -> Result<Option<Versioned>, PlaneError> {
-        let mut script = scripts::GET.prepare_invoke();
+        let mut script = GET.prepare_invoke();
         script.key(self.document(key));
         let found: (Option<u64>, Option<Vec<u8>>) = self.run(&script).await?;
         match found {
@@ -214,7 +226,7 @@ impl ControlPlane for RedisPlane {
         unleased: &[String],
     ) -> Result<CasOutcome, PlaneError> {
         check_name(key).and_then(|()| check_value(&value)).map_err(PlaneError::Refused)?;
-        let mut script = scripts::COMPARE_AND_SET.prepare_invoke();
+        let mut script = COMPARE_AND_SET.prepare_invoke();
         script.key(self.document(key)).key(self.key("life")).key(self.key("lease_times"));
         for name in unleased {
             script.key(self.lease(name));
@@ -252,7 +264,7 @@ impl ControlPlane for RedisPlane {
         check_name(name).map_err(PlaneError::Refused)?;
         let ttl_ms = self.check_ttl(ttl)?;
         self.check_persistence().await?;
-        let mut script = scripts::ACQUIRE.prepare_invoke();
+        let mut script = ACQUIRE.prepare_invoke();
         script.key(self.lease(name)).key(self.key("leases")).key(self.key("lease_times"));
         script.arg(holder.0).arg(ttl_ms).arg(name);
         let (found, remaining_ms): (String, i64) = self.run(&script).await?;
@@ -265,20 +277,20 @@ impl ControlPlane for RedisPlane {
 
     async fn renew(&self, name: &str, holder: Incarnation, ttl: Duration) -> Result<Renewed, PlaneError> {
         let ttl_ms = self.check_ttl(ttl)?;
-        let mut script = scripts::RENEW.prepare_invoke();
+        let mut script = RENEW.prepare_invoke();
         script.key(self.lease(name)).arg(holder.0).arg(ttl_ms);
         let held: bool = self.run(&script).await?;
         Ok(if held { Renewed::Held } else { Renewed::Lost })
     }
 
     async fn release(&self, name: &str, holder: Incarnation) -> Result<(), PlaneError> {
-        let mut script = scripts::RELEASE.prepare_invoke();
+        let mut script = RELEASE.prepare_invoke();
         script.key(self.lease(name)).key(self.key("leases")).key(self.key("lease_times")).arg(holder.0).arg(name);
         self.run::<i64>(&script).await.map(|_| ())
     }
 
     async fn leases(&self) -> Result<Vec<Lease>, PlaneError> {
-        let mut script = scripts::LEASES.prepare_invoke();
+        let mut script = LEASES.prepare_invoke();
         script.key(self.key("leases")).arg(self.lease(""));
         let found: Vec<(String, String, i64)> = self.run(&script).await?;
         let mut leases = Vec::new();
