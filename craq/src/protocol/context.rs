@@ -1,5 +1,6 @@
 //! What a replica borrows from its server for one step.
 
+use serde::Serialize;
 use star_core::{
     admission::refuse_overload,
     ids::ServerId,
@@ -14,7 +15,6 @@ use star_core::{
 use super::{
     config::{Bug, NodeConfig},
     message::Message,
-    status::Counters,
 };
 
 /// The store prefetches for so many writes together, as in Star.
@@ -90,4 +90,27 @@ impl<S: Objects, E: Effects<Message>> Context<'_, S, E> {
         let (body, value) = ResponseBody::of_object(self.store.get(key).object);
         asker.answer(self.effects, &mut self.shared.gathers, &body, value);
     }
+}
+
+/// What was done since the server started.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct Counters {
+    /// Reads answered at once.
+    pub reads_clean: u64,
+    /// Reads that waited for the tail.
+    pub reads_asked: u64,
+    /// Questions to tails.
+    pub questions: u64,
+    /// Writes given their place here, as head.
+    pub ordered: u64,
+    /// Writes applied here.
+    pub committed: u64,
+    /// Times at which something was said again because nothing moved.
+    pub repairs: u64,
+    /// Times at which the store had no room.
+    pub no_space: u64,
+    /// Messages of an older epoch.
+    pub ignored_old_epoch: u64,
+    /// Messages of servers that are not of the view.
+    pub ignored_stranger: u64,
 }

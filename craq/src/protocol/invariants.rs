@@ -9,7 +9,7 @@ use star_core::{
     store::Objects,
 };
 
-use super::{message::Entry, node::CraqNode, replica::Replica};
+use super::replica::Replica;
 
 /// What one server holds of one star, as far as the checks between servers need it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,69 +36,36 @@ pub struct Observation<'a> {
     pub unfinished: usize,
 }
 
-impl Replica {
-    /// What this server holds of the star.
-    pub fn observe(&self, me: ServerId) -> Observation<'_> {
-        Observation {
-            star: self.star,
-            epoch: self.view.epoch,
-            founded: self.view.founded,
-            installed: self.installed,
-            serving: self.serves(me),
-            members: &self.view.members,
-            ready: self.ready(),
-            committed: self.committed,
-            base: self.base,
-            unfinished: self.log.len() + self.own.len(),
+/// What is wrong with a replica, if anything.
+pub(crate) fn check<S: Objects>(replica: &Replica, store: &S, me: ServerId) -> Result<(), String> {
+    let star = replica.star;
+    if replica.committed != replica.log.base() {
+        return Err(format!("star {star}: committed {} is not where the log begins", replica.committed));
+    }
+    let mut changed = BTreeMap::new();
+    for (seq, pending) in replica.log.iter() {
+        let entry = &pending.entry;
+        if !pending.is_complete() && seq != replica.log.last() {
+            return Err(format!("star {star}: seq {seq} lacks bytes, but there is more after it"));
+        }
+        if pending.received_bytes > entry.value_bytes || (entry.value_bytes > 0 && pending.place.is_none()) {
+            return Err(format!("star {star}: seq {seq} has value bytes but no space in the store"));
+        }
+        if entry.effect().is_some() {
+            changed.insert(&entry.key, seq);
+        }
+        let is_own = entry.write.origin == me;
+        if is_own && replica.own.get(&entry.write.number).is_some_and(|own| own.seq != Some(seq)) {
+            return Err(format!("star {star}: own write {:?} is in the log at {seq}, but lacks that seq", entry.write));
         }
     }
-
-    /// The pending writes after `after`, with their seqs.
-    pub fn pending_after(&self, after: Seq) -> impl Iterator<Item = (Seq, &Entry)> {
-        self.log.iter_after(after).map(|(seq, pending)| (seq, &pending.entry))
+    replica.dirty.check(star, &changed, store)?;
+    if replica.installed && replica.is_tail(me) && replica.committed != replica.ready() {
+        return Err(format!("star {star}: the tail has {} and has applied {}", replica.ready(), replica.committed));
     }
-
-    /// What is wrong with this replica, if anything.
-    fn check<S: Objects>(&self, store: &S, me: ServerId) -> Result<(), String> {
-        let star = self.star;
-        if self.committed != self.log.base() {
-            return Err(format!("star {star}: committed {} is not where the log begins", self.committed));
-        }
-        let mut changed = BTreeMap::new();
-        for (seq, pending) in self.log.iter() {
-            let entry = &pending.entry;
-            if !pending.is_complete() && seq != self.log.last() {
-                return Err(format!("star {star}: seq {seq} lacks bytes, but there is more after it"));
-            }
-            if pending.received_bytes > entry.value_bytes || (entry.value_bytes > 0 && pending.place.is_none()) {
-                return Err(format!("star {star}: seq {seq} has value bytes but no space in the store"));
-            }
-            if entry.effect().is_some() {
-                changed.insert(&entry.key, seq);
-            }
-            let is_own = entry.write.origin == me;
-            if is_own && self.own.get(&entry.write.number).is_some_and(|own| own.seq != Some(seq)) {
-                return Err(format!(
-                    "star {star}: own write {:?} is in the log at {seq}, but lacks that seq",
-                    entry.write
-                ));
-            }
-        }
-        self.dirty.check(star, &changed, store)?;
-        if self.installed && self.is_tail(me) && self.committed != self.ready() {
-            return Err(format!("star {star}: the tail has {} and has applied {}", self.ready(), self.committed));
-        }
-        let placed = |seq: &Seq| *seq > self.committed && *seq <= self.log.last();
-        match self.own.iter().find(|(_, own)| own.seq.is_some_and(|seq| !placed(&seq))) {
-            Some((number, own)) => Err(format!("star {star}: own write {number} is at {:?}, not pending", own.seq)),
-            None => Ok(()),
-        }
-    }
-}
-
-impl<S: Objects> CraqNode<S> {
-    /// What is wrong with this server, if anything.
-    pub fn check(&self) -> Result<(), String> {
-        self.replicas.iter().try_for_each(|replica| replica.check(&self.store, self.config.me))
+    let placed = |seq: &Seq| *seq > replica.committed && *seq <= replica.log.last();
+    match replica.own.iter().find(|(_, own)| own.seq.is_some_and(|seq| !placed(&seq))) {
+        Some((number, own)) => Err(format!("star {star}: own write {number} is at {:?}, not pending", own.seq)),
+        None => Ok(()),
     }
 }

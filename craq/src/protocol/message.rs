@@ -1,7 +1,7 @@
 //! What the nodes of a chain say to one another. Every message names its star and epoch; messages of older epochs are
-//! ignored, those of newer ones are kept until this server has the view (see `takeover`).
+//! ignored, those of newer ones are kept until this server has the view (see `Replica::adopt`).
 //!
-//! All messages may be lost or come twice: each is idempotent, and `repair` says again what may be missing.
+//! All messages may be lost or come twice: each is idempotent, and `Replica::repair` says again what may be missing.
 
 use serde::{Deserialize, Serialize};
 pub use star::protocol::Outcome;

@@ -1,16 +1,18 @@
 //! One server: a replica of each star, the store, and the lease.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
+use serde_json::json;
 use star_control::ClusterState;
 use star_core::{
+    admission::only_plain_objects,
     ids::{Epoch, Incarnation, ServerId, StarId},
     key::Key,
     message::ResponseBody,
     protocol::{Effects, Hosted, Input, Protocol},
     replication::{
         gather::Gathers,
-        lists::List,
+        lists::{List, ListKind},
         requests::{Asker, NewWrite, RequestLimits, Requests},
     },
     store::Objects,
@@ -19,9 +21,10 @@ use star_core::{
 
 use super::{
     config::NodeConfig,
-    context::{Context, Shared},
+    context::{Context, Counters, Shared},
+    invariants,
     message::Message,
-    replica::Replica,
+    replica::{Replica, Waiter},
 };
 
 /// What the control plane tells a server.
@@ -47,11 +50,11 @@ pub enum Control {
 /// One server of a CRAQ cluster, as pure code.
 #[derive(Debug)]
 pub struct CraqNode<S> {
-    pub(crate) config: NodeConfig,
-    pub(crate) shared: Shared,
-    pub(crate) store: S,
-    pub(crate) replicas: Vec<Replica>,
-    pub(crate) cluster: Option<Arc<ClusterState>>,
+    config: NodeConfig,
+    shared: Shared,
+    store: S,
+    replicas: Vec<Replica>,
+    cluster: Option<Arc<ClusterState>>,
 }
 
 impl<S: Objects> CraqNode<S> {
@@ -90,7 +93,7 @@ impl<S: Objects> CraqNode<S> {
     }
 
     /// A replica, and the rest of the server around it.
-    pub(crate) fn parts<'a, E>(&'a mut self, star: usize, effects: &'a mut E) -> (&'a mut Replica, Context<'a, S, E>) {
+    fn parts<'a, E>(&'a mut self, star: usize, effects: &'a mut E) -> (&'a mut Replica, Context<'a, S, E>) {
         let Self { config, shared, store, replicas, .. } = self;
         let now = shared.now;
         (&mut replicas[star], Context { now, config, store, effects, shared })
@@ -141,6 +144,86 @@ impl<S: Objects> CraqNode<S> {
             let (replica, mut cx) = self.parts(star, effects);
             act(replica, &mut cx);
         }
+    }
+
+    /// Answers a list once the tails have said what is committed, where they must be asked.
+    fn begin_list<E: Effects<Message>>(&mut self, effects: &mut E, list: List) {
+        if !matches!(list.kind, ListKind::Keys) {
+            return effects.reply(list.token, &only_plain_objects(), &[]);
+        }
+        let number = self.shared.lists.next_number();
+        let mut waits_for = BTreeSet::new();
+        for star in &list.stars {
+            let (replica, cx) = self.parts(star.0.into(), effects);
+            if replica.list_must_ask(&cx, &list.prefix) {
+                replica.readers.push(Waiter::List(number));
+                waits_for.insert(replica.star);
+            }
+        }
+        self.shared.lists.open(number, list, waits_for);
+    }
+
+    /// Answers the lists that wait for nothing any more.
+    fn finish_lists<E: Effects<Message>>(&mut self, effects: &mut E) {
+        while let Some(list) = self.shared.lists.next_ready() {
+            let refusal = list.stars.iter().find_map(|star| {
+                let (replica, cx) = self.parts(star.0.into(), effects);
+                replica.refuse_service(&cx)
+            });
+            let answer = refusal.unwrap_or_else(|| list.page(&self.store));
+            effects.reply(list.token, &answer, &[]);
+        }
+    }
+
+    /// What was done since the server started.
+    pub fn counters(&self) -> Counters {
+        self.shared.counters
+    }
+
+    /// This server's status as JSON text.
+    fn status(&self) -> String {
+        let lease_ms = self.shared.lease_until.since(self.shared.now).as_millis() as u64;
+        let stars: Vec<_> = self
+            .replicas
+            .iter()
+            .map(|replica| {
+                json!({
+                    "id": replica.star,
+                    "epoch": replica.view.epoch,
+                    "installed": replica.installed,
+                    "serving": replica.serves(self.config.me),
+                    "chain": replica.chain.order(),
+                    "leader": replica.view.leader,
+                    "committed": replica.committed,
+                    "ready": replica.ready(),
+                    "buffered": replica.own.len(),
+                    "dirty": replica.dirty.len(),
+                    "sessions": replica.sessions.len(),
+                })
+            })
+            .collect();
+        json!({
+            "name": self.config.name,
+            "id": self.config.me,
+            "incarnation": self.config.incarnation,
+            "lease_ms": lease_ms,
+            "store": self.store.usage(),
+            "buffer_bytes": self.shared.own_bytes,
+            "counters": self.shared.counters,
+            "stars": stars,
+            "cluster": self.cluster.as_deref(),
+        })
+        .to_string()
+    }
+
+    /// Whether nothing is unfinished at this server.
+    pub fn is_idle(&self) -> bool {
+        self.replicas.iter().all(Replica::is_idle) && self.shared.lists.is_empty() && self.shared.gathers.is_empty()
+    }
+
+    /// What is wrong with this server, if anything.
+    pub fn check(&self) -> Result<(), String> {
+        self.replicas.iter().try_for_each(|replica| invariants::check(replica, &self.store, self.config.me))
     }
 }
 
