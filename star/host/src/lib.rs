@@ -4,7 +4,6 @@
 //! lease and follows the views, so that a busy server does not lose its lease; and a member of the embedded control plane
 //! has one for that, and one for its disk (see [`star_raft`]).
 
-mod cleanup;
 mod disk_record;
 mod follow;
 mod mounts;
@@ -12,7 +11,6 @@ mod placement;
 mod plane;
 mod run;
 mod space;
-mod star_count;
 mod start_timeout;
 #[cfg(test)]
 mod tests;
@@ -27,7 +25,7 @@ use std::{
 };
 
 pub use placement::PlacementOptions;
-pub use plane::{ControlOptions, ControlPlane, PlaneAccess};
+pub use plane::{ControlOptions, ControlPlane, OnOtherStars, PlaneAccess, read_star_count};
 use run::Run;
 #[cfg(doc)]
 use star_control::ServerRecord;
@@ -41,7 +39,6 @@ use star_core::{
     security::Security,
     server::{Handle, Limits, Server},
 };
-pub use star_count::{OnOtherStars, read_star_count};
 use star_objstore::MappedStore;
 pub use start_timeout::StartTimeout;
 use tokio::{

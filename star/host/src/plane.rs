@@ -3,13 +3,17 @@
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use star_control::{
-    EmbeddedClient, Plane, PlaneError, RedisFiles, RedisOptions, RedisPlane,
+    ClusterState, ControlPlane as _, EmbeddedClient, Plane, PlaneError, RedisFiles, RedisOptions, RedisPlane,
+    document::CLUSTER_KEY,
     embedded::{ClusterTimes, TcpCarrier},
 };
 use star_core::{cluster::ServerInfo, security::Credentials};
 use star_raft::{Member, RaftHost, RaftOptions};
+use tracing::warn;
 
 use super::HostError;
+
+const RETRY_AFTER: Duration = Duration::from_millis(100);
 
 /// Where views and leases are kept.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -157,6 +161,29 @@ impl ControlPlane {
     pub(crate) fn stop(self) {
         if let Some(member) = self.member.filter(|_| !self.is_shared) {
             member.stop();
+        }
+    }
+}
+
+/// Receives the cluster's number of stars, if a server cannot register because it has assumed another.
+pub type OnOtherStars = Box<dyn FnOnce(u16) + Send>;
+
+/// Returns the cluster's number of stars. Returns `None` if there is no cluster yet, or no valid response within `timeout`.
+pub async fn read_star_count(plane: &Plane, timeout: Duration) -> Option<u16> {
+    let read = async {
+        loop {
+            match plane.get(CLUSTER_KEY).await {
+                Err(error) if error.retry() => tokio::time::sleep(RETRY_AFTER).await,
+                Err(error) => return Err(error.to_string()),
+                Ok(found) => return found.map(|found| ClusterState::decode(&found.value)).transpose(),
+            }
+        }
+    };
+    match tokio::time::timeout(timeout, read).await.unwrap_or_else(|_| Err(format!("no response within {timeout:?}"))) {
+        Ok(state) => state.map(|state| state.stars.len() as u16),
+        Err(why) => {
+            warn!(why, "cannot read the number of stars from the control plane");
+            None
         }
     }
 }

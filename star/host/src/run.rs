@@ -2,6 +2,8 @@
 
 use std::{
     collections::BTreeMap,
+    os::unix::fs::MetadataExt,
+    path::Path,
     rc::Rc,
     sync::{
         Arc,
@@ -33,7 +35,6 @@ use tracing::{Instrument, error, info, info_span, warn};
 
 use crate::{
     Companions, HostOptions, OnOtherStars, ServerFailure,
-    cleanup::{FileId, remove_journal, remove_store},
     disk_record::DiskRecord,
     follow::{Ending, Follow},
     placement::follow_document,
@@ -446,5 +447,35 @@ struct StopsServer<P: Hosted<Store = MappedStore>>(Handle<P>);
 impl<P: Hosted<Store = MappedStore>> Drop for StopsServer<P> {
     fn drop(&mut self) {
         self.0.stop();
+    }
+}
+
+/// Which file is at a path.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct FileId {
+    device: u64,
+    inode: u64,
+}
+
+impl FileId {
+    fn of(path: &Path) -> Option<Self> {
+        std::fs::metadata(path).ok().map(|found| Self { device: found.dev(), inode: found.ino() })
+    }
+}
+
+/// Removes the store of a server that has ended, unless another process has put its own file there.
+fn remove_store(path: &Path, ours: Option<FileId>) {
+    if ours.is_none() || FileId::of(path) != ours {
+        return;
+    }
+    if let Err(error) = std::fs::remove_file(path) {
+        warn!(path = %path.display(), %error, "cannot remove the store file");
+    }
+}
+
+/// Removes the journal of a server that does not come back.
+fn remove_journal(directory: &Path) {
+    if let Err(error) = star_journal::remove(directory) {
+        warn!(directory = %directory.display(), %error, "cannot remove the journal");
     }
 }
