@@ -5,12 +5,13 @@ use std::collections::BTreeSet;
 use http_body_util::BodyExt;
 use hyper::Method;
 use serde_json::{Value, json};
+use star_core::security::Rights;
 use star_s3::buckets::Summary;
 
 use super::{Error, gateway::Session, s3};
 
 /// Returns the buckets that `ListBuckets` shows to the caller. A key's policies may refuse that.
-pub(super) async fn visible(session: &Session) -> Result<Vec<Summary>, Error> {
+async fn visible(session: &Session) -> Result<Vec<Summary>, Error> {
     let listed = if session.has_policies { Some(Box::pin(listed_names(session)).await?) } else { None };
     let mut summaries =
         Box::pin(session.service.summaries()).await.map_err(|error| Error::unavailable(error.message()))?;
@@ -58,4 +59,17 @@ pub(super) async fn list(session: &Session) -> Result<Value, Error> {
         buckets.push(bucket);
     }
     Ok(buckets.into())
+}
+
+/// Returns the folders that a listing omits while they are empty: S3 buckets, and the prefixes that the caller may write.
+pub(super) async fn folders(session: &Session) -> Result<Value, Error> {
+    let Rights { write, add, put, manage, .. } = &session.rights;
+    let writable: BTreeSet<_> = [write, add, put, manage].into_iter().flatten().collect();
+    let summaries = match visible(session).await {
+        // A key's policies may refuse the list, and still let it write.
+        Err(error) if error.is_forbidden() => Vec::new(),
+        result => result?,
+    };
+    let names: Vec<_> = summaries.into_iter().map(|summary| summary.name).collect();
+    Ok(json!({"buckets": names, "writable": writable, "has_policies": session.has_policies}))
 }

@@ -4,7 +4,6 @@ pub(super) mod access;
 mod buckets;
 mod charts;
 mod downloads;
-mod folders;
 mod gateway;
 mod keys;
 mod links;
@@ -91,7 +90,7 @@ pub(super) async fn route(state: &State, request: &mut Request) -> Result<Respon
     }
     let caller = Caller::identify(state, request).await;
     let result = match (method.as_str(), uri.path()) {
-        ("GET", "/api/folders") => folders::get(&Session::open(state, &caller?, request).await?).await,
+        ("GET", "/api/folders") => buckets::folders(&Session::open(state, &caller?, request).await?).await,
         ("DELETE", "/api/folders") => objects::delete_folder(&caller?.connect(state).await?, request).await,
         ("GET", "/api/buckets") => buckets::list(&Session::open(state, &caller?, request).await?).await,
         ("GET" | "PUT" | "POST" | "DELETE", "/api/s3") => {

@@ -1,6 +1,5 @@
 //! `/metrics`: the process, its servers, its gateway, and the cluster as the process sees it.
 
-mod buckets;
 mod exposition;
 mod server;
 
@@ -9,6 +8,7 @@ use std::{collections::BTreeSet, fs, sync::LazyLock};
 use futures_util::future::join_all;
 use rustix::time::{ClockId, clock_gettime};
 use star_core::{config::Config, memory::MemoryUsage, metrics::RequestMetrics, view::Standing};
+use star_s3::buckets::Summary;
 
 use self::exposition::Exposition;
 use super::{
@@ -18,11 +18,14 @@ use super::{
 };
 use crate::{
     health::{Assessment, Level, ProblemKind},
-    status::{self, ClusterStatus, storage::split_name},
+    status::{self, ClusterStatus, buckets::Buckets, storage::split_name},
 };
 
 /// The unit of times in `/proc`, which Linux fixes.
 const TICKS_PER_SECOND: f64 = 100.0;
+
+/// The most buckets that have series of their own.
+const NAMED_BUCKETS_MAX: usize = 200;
 
 pub(super) async fn respond(state: &State, detail: Detail) -> Response {
     let Options { config, own_servers, s3_metrics, s3_access_log, .. } = &state.options;
@@ -49,7 +52,7 @@ pub(super) async fn respond(state: &State, detail: Detail) -> Response {
         add_problems(&mut out, &cluster, &health);
         add_moves(&mut out, &cluster.storage.moves);
         if let Some(known) = &*known_buckets {
-            buckets::add(&mut out, known, detail);
+            add_buckets(&mut out, known, detail);
         }
         if let Some(backups) = &*backups {
             let help = "When the last complete backup of the whole site into a repository began; 0 if there is none.";
@@ -196,5 +199,33 @@ fn add_cluster(out: &mut Exposition, cluster: &ClusterStatus, health: &Assessmen
     out.add("star_control_voters_up", "Voters that work.", voters.values().filter(|works| **works).count());
     if let Some(may_fail) = health.zone_may_fail {
         out.add("star_cluster_zone_may_fail", "Whether any one zone may fail without an outage.", u8::from(may_fail));
+    }
+}
+
+/// Adds the metrics of S3 buckets. They name no prefix, and no private bucket without a quota.
+fn add_buckets(out: &mut Exposition, Buckets { count, listed }: &Buckets, detail: Detail) {
+    let named = if detail == Detail::Complete { NAMED_BUCKETS_MAX } else { 0 };
+    out.add("star_buckets", "S3 buckets.", count);
+    let public = listed.iter().filter(|bucket| !bucket.public.is_empty()).count();
+    out.add("star_buckets_public", "Buckets that allow something without a key.", public);
+    let omitted = listed.len().saturating_sub(named);
+    out.add("star_buckets_omitted", "Buckets that are public or have a quota, but have no series.", omitted);
+    for Summary { name, public, quota, usage, .. } in listed.iter().take(named) {
+        let quota = quota.unwrap_or_default();
+        for (metric, help, value) in [
+            (
+                "star_bucket_public",
+                "Whether a bucket allows something without a key.",
+                Some(u64::from(!public.is_empty())),
+            ),
+            ("star_bucket_used_bytes", "The bytes that count for a bucket's quota.", usage.map(|usage| usage.bytes)),
+            ("star_bucket_used_objects", "The objects and versions in a bucket.", usage.map(|usage| usage.objects)),
+            ("star_bucket_quota_bytes", "A bucket's limit of bytes.", quota.bytes),
+            ("star_bucket_quota_objects", "A bucket's limit of objects.", quota.objects),
+        ] {
+            if let Some(value) = value {
+                out.add_with(metric, help, &[("bucket", name)], value);
+            }
+        }
     }
 }
