@@ -2,7 +2,6 @@
 
 mod confirmation;
 mod damaged_indexes;
-mod git_ignore;
 mod hosts;
 mod journal;
 mod key_index;
@@ -18,16 +17,18 @@ mod retirement;
 mod security;
 mod stars;
 mod trouble;
-mod witness;
 mod writers;
 
 use std::{
     net::TcpListener,
+    path::Path,
     sync::{Arc, mpsc},
 };
 
 use star_control::{ClusterState, ControlEvent};
-use star_core::{Epoch, ServerId, config::Config, security::Credentials, server::Server, store::prelude::*};
+use star_core::{
+    Epoch, ServerId, config::Config, git_ignore, security::Credentials, server::Server, store::prelude::*,
+};
 use star_host::{Companions, ControlPlane, HostError, PlaneAccess, ServerFailure};
 use star_objstore::{AtPath, MappedStore, OpenError, Recovered};
 use tokio::sync::watch;
@@ -95,7 +96,7 @@ impl StarServer {
         // Only now is it certain that no other process runs as this server.
         ports.save();
         protocol_file.iter().for_each(|file| peer_protocol::record(file));
-        git_ignore::mark_directories(&first_options);
+        keep_out_of_git(&first_options);
         let keys = keys.start(keys_plane, failure.clone()).map_err(HostError::from)?;
         Ok(Self { failure: failure.subscribe(), hosts: Hosts::start(launcher, prepared)?, _keys: keys })
     }
@@ -245,5 +246,16 @@ fn open_store(
             }
             AtPath::Refused | AtPath::Unknown => Err(error),
         },
+    }
+}
+
+/// Keeps these out of Git: the key folder, and the cluster's directories for journals, values and the control plane.
+fn keep_out_of_git(options: &ServerOptions) {
+    options.key_folder.ignore_in_git();
+    let parents = options.journal.iter().chain(&options.protocol_file).filter_map(|path| path.parent());
+    let disks = options.data_directories.iter().map(|disk| disk.join(&options.cluster));
+    // Options that do not come from a configuration may have a journal in any directory.
+    for directory in parents.map(Path::to_owned).chain(disks).filter(|path| path.ends_with(&options.cluster)) {
+        git_ignore::add(&directory, &[git_ignore::EVERYTHING]);
     }
 }

@@ -12,14 +12,15 @@ use star_core::{
 };
 use star_host::HostError;
 use star_journal::{DiskList, has_recoverable_data};
+use tracing::info;
 
-use super::{
-    options::{ServerOptions, StartError},
-    witness,
-};
+use super::options::{ServerOptions, StartError};
 
 /// The lower bound of each thread's catch-up rate limit, in bytes per second.
 const COPY_BYTES_MIN: u64 = 64 << 10;
+
+/// The smallest size of a mapped store, which a witness has.
+const WITNESS_STORE_BYTES: u64 = 1 << 20;
 
 /// The settings of one write thread.
 #[derive(Clone, Debug)]
@@ -39,7 +40,7 @@ pub(super) fn plan(mut options: ServerOptions) -> Result<Vec<WriteThread>, Start
     options.plan.initial_servers *= count;
     let first = |options| WriteThread { options, number: 0, machine: String::new(), retires: false };
     if options.is_witness {
-        return Ok(vec![first(witness::reduce(options))]);
+        return Ok(vec![first(for_witness(options))]);
     }
     let leftover = threads_with_data(&options)?.into_iter().filter(|number| *number >= count);
     let others = (1..count).map(|number| (number, count)).chain(leftover.map(|number| (number, number + 1)));
@@ -113,4 +114,28 @@ fn threads_with_data(options: &ServerOptions) -> Result<BTreeSet<usize>, StartEr
         );
     }
     Ok(numbers)
+}
+
+/// Returns the options with which a witness runs. They name none of the files that it had as an ordinary server, so those stay unchanged.
+fn for_witness(mut options: ServerOptions) -> ServerOptions {
+    info!("this server is a witness: it votes in the control plane, and holds no objects");
+    if let Some(journal) =
+        options.journal.take().or(options.unused_journal.take()).filter(|path| has_recoverable_data(path))
+    {
+        let journal = journal.display();
+        info!(%journal, "a witness neither reads nor deletes the journal of its time as an ordinary server");
+    }
+    // Server names have no dots, so this is no other server's store.
+    options.store_path.set_file_name(format!("{}.witness", options.name));
+    ServerOptions {
+        writers: 1,
+        readers: 1,
+        store_capacity_bytes: WITNESS_STORE_BYTES,
+        store_entries_max: None,
+        store_huge_pages: false,
+        keeps_store: false,
+        data_directories: Vec::new(),
+        disk_capacity_bytes: 0,
+        ..options
+    }
 }
