@@ -14,7 +14,7 @@ use std::{
     path::PathBuf,
 };
 
-pub use rotation::{FILE_BYTES_MAX, FILES_KEPT, open_file};
+pub use rotation::{FILE_BYTES_MAX, FILES_KEPT, last_lines, open_file};
 
 use tracing::{Event, Subscriber};
 use tracing_subscriber::{

@@ -15,13 +15,13 @@
 use std::{
     fmt,
     fs::{self, File, TryLockError},
-    io::{self, ErrorKind, Read, Seek, SeekFrom},
+    io::{self, ErrorKind},
     path::{Path, PathBuf},
     time::Duration,
 };
 
 use serde::{Deserialize, Serialize};
-use star_core::{Clock, durable_file};
+use star_core::{Clock, durable_file, logger};
 
 use crate::{
     error::{LogTail, ServiceError},
@@ -31,8 +31,6 @@ use crate::{
 
 /// How many lines of a log are shown.
 const TAIL_LINES: usize = 15;
-/// More than so many lines have.
-const TAIL_BYTES: u64 = 16 << 10;
 /// How often it is tried to take the lock.
 const LOCK_EVERY: Duration = Duration::from_millis(50);
 
@@ -216,19 +214,5 @@ pub(crate) fn remove_file(path: &Path) -> io::Result<()> {
 
 /// The last lines that a process logged, as far as they can be read.
 pub(crate) fn tail(process: &Process) -> LogTail {
-    let path = &process.log;
-    let read = || {
-        let mut file = File::open(path)?;
-        let length = file.metadata()?.len();
-        // A log that is shorter now was begun anew.
-        let from = if process.log_from <= length { process.log_from } else { 0 };
-        file.seek(SeekFrom::Start(length.saturating_sub(TAIL_BYTES).max(from)))?;
-        let mut bytes = Vec::new();
-        file.read_to_end(&mut bytes)?;
-        io::Result::Ok(String::from_utf8_lossy(&bytes).into_owned())
-    };
-    let text = read().unwrap_or_default();
-    let mut lines: Vec<String> = text.lines().rev().take(TAIL_LINES).map(str::to_owned).collect();
-    lines.reverse();
-    LogTail { path: path.to_owned(), lines }
+    LogTail { path: process.log.clone(), lines: logger::last_lines(&process.log, process.log_from, TAIL_LINES) }
 }

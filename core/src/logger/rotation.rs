@@ -2,7 +2,7 @@
 
 use std::{
     fs::{self, File},
-    io,
+    io::{self, Read, Seek, SeekFrom},
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
 };
@@ -13,12 +13,33 @@ pub const FILE_BYTES_MAX: u64 = 16 << 20;
 /// How many earlier log files are kept: `a.log.1` is the newest of them, `a.log.3` the oldest.
 pub const FILES_KEPT: usize = 3;
 
+/// How much of a log's end [`last_lines`] reads.
+const TAIL_BYTES: u64 = 16 << 10;
+
 /// Opens a log file to add to it. One that is full is set aside before.
 pub fn open_file(path: &Path) -> io::Result<File> {
     if fs::metadata(path).is_ok_and(|file| file.len() >= FILE_BYTES_MAX) {
         set_aside(path)?;
     }
     File::options().create(true).append(true).open(path)
+}
+
+/// Returns at most `count` lines from the end of a log, and none that it had at the length `from`. An unreadable log has no lines.
+pub fn last_lines(path: &Path, from: u64, count: usize) -> Vec<String> {
+    let read = || {
+        let mut file = File::open(path)?;
+        let length = file.metadata()?.len();
+        // A log that is shorter now was begun anew.
+        let from = if from <= length { from } else { 0 };
+        file.seek(SeekFrom::Start(length.saturating_sub(TAIL_BYTES).max(from)))?;
+        let mut bytes = Vec::new();
+        file.read_to_end(&mut bytes)?;
+        io::Result::Ok(String::from_utf8_lossy(&bytes).into_owned())
+    };
+    let text = read().unwrap_or_default();
+    let mut lines: Vec<String> = text.lines().rev().take(count).map(str::to_owned).collect();
+    lines.reverse();
+    lines
 }
 
 /// Renames a log file to `.1`, the one that has this name to `.2`, and so on. The oldest is removed.

@@ -2,20 +2,16 @@
 
 use std::{
     collections::BTreeMap,
-    fs::{self, File},
-    io::{self, Read, Seek, SeekFrom},
+    fs,
     path::{Path, PathBuf},
     time::Duration,
 };
 
 use star_core::{
-    Time,
+    Time, logger,
     status::LOADING_JOURNAL,
     status::{Readiness, ServerStatus},
 };
-
-/// The end of a log that is searched for a line of progress.
-const TAIL_BYTES: u64 = 8 << 10;
 
 /// A process has made progress once it has touched this many new pages. One that only waits touches a few now and then.
 const PAGE_FAULTS_MIN: u64 = 64;
@@ -78,8 +74,8 @@ impl StartTimeout {
 
     /// Records the log of a server that does not answer yet. A replay into a full store touches no new pages, but logs its progress.
     pub fn record_log(&mut self, now: Time, log: &Path) {
-        // An unreadable log shows no progress.
-        let Ok(Some(line)) = last_progress_line(log) else { return };
+        let lines = logger::last_lines(log, 0, usize::MAX);
+        let Some(line) = lines.into_iter().rfind(|line| line.contains(LOADING_JOURNAL)) else { return };
         if self.lines.get(log) != Some(&line) {
             self.lines.insert(log.to_owned(), line);
             self.last_progress = now;
@@ -90,14 +86,6 @@ impl StartTimeout {
     pub fn has_expired(&self, now: Time) -> bool {
         now.since(self.last_progress) >= self.timeout
     }
-}
-
-fn last_progress_line(log: &Path) -> io::Result<Option<String>> {
-    let mut file = File::open(log)?;
-    file.seek(SeekFrom::Start(file.metadata()?.len().saturating_sub(TAIL_BYTES)))?;
-    let mut tail = Vec::new();
-    file.take(TAIL_BYTES).read_to_end(&mut tail)?;
-    Ok(String::from_utf8_lossy(&tail).lines().rfind(|line| line.contains(LOADING_JOURNAL)).map(str::to_owned))
 }
 
 /// Returns the sum of the minor and major page faults.

@@ -1,11 +1,6 @@
 //! Runs a child process with its output in a log file, and kills it on drop.
 
-use std::{
-    fs::{self, File},
-    io,
-    path::PathBuf,
-    process::ExitStatus,
-};
+use std::{fs::File, io, path::PathBuf, process::ExitStatus};
 
 use star_core::logger;
 use tokio::process::{Child, Command};
@@ -64,10 +59,7 @@ impl Program {
 
     /// Returns the last lines of the log, indented.
     pub fn log_tail(&self, lines: usize) -> String {
-        let text = fs::read(&self.log).unwrap_or_default();
-        let text = String::from_utf8_lossy(&text);
-        let all: Vec<&str> = text.lines().collect();
-        all[all.len().saturating_sub(lines)..].iter().flat_map(|line| ["  ", line, "\n"]).collect()
+        logger::last_lines(&self.log, 0, lines).iter().flat_map(|line| ["  ", line.as_str(), "\n"]).collect()
     }
 }
 
