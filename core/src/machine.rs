@@ -73,6 +73,11 @@ pub fn has_lost(pid: u32, path: &Path) -> bool {
     String::from_utf8_lossy(&mapped).lines().any(|line| line.contains(&there) && line.ends_with(" (deleted)"))
 }
 
+/// Returns whether a process has an exclusive lock on the file, as a server has on those that it writes.
+pub fn is_locked(path: &Path) -> bool {
+    fs::File::open(path).is_ok_and(|file| matches!(file.try_lock_shared(), Err(fs::TryLockError::WouldBlock)))
+}
+
 /// What is wrong with a server whose store has lost its file, and what to do.
 pub fn lost_store(path: &Path) -> String {
     format!(
@@ -125,6 +130,14 @@ mod tests {
             assert!(crate::Clock.now() < deadline, "the port is still in use");
             std::thread::yield_now();
         }
+    }
+
+    #[test]
+    fn addresses_of_this_machine() {
+        assert!(is_local("127.0.0.1:7000"));
+        assert!(is_local("0.0.0.0:7000"));
+        // Set aside for documentation: nobody's.
+        assert!(!is_local("192.0.2.1:7000"));
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use std::{
     ffi::OsString,
-    fs::{self, File, OpenOptions},
+    fs::{self, OpenOptions},
     io,
     net::SocketAddr,
     os::{
@@ -17,7 +17,7 @@ use std::{
 use rustix::io::{FdFlags, fcntl_setfd};
 use star_core::{
     durable_file, logger,
-    machine::{holder, is_free},
+    machine::{holder, is_free, is_locked},
 };
 
 use crate::{
@@ -158,26 +158,22 @@ pub(crate) fn sweep(process: &Process, keeps_stores: bool) -> Result<bool, Servi
     for path in &process.leaves {
         let mut unfinished = path.clone().into_os_string();
         unfinished.push(format!(".{}.tmp", process.identity.pid));
-        for (path, stays) in [(path.as_path(), keeps_stores), (Path::new(&unfinished), false)] {
-            kept |= stays && path.is_file();
-            if !stays && path.is_file() && !is_in_use(path) {
-                remove_file(path).map_err(ServiceError::io("remove", path))?;
-            }
+        remove_unused(Path::new(&unfinished))?;
+        if keeps_stores && path.is_file() {
+            kept = true;
+        } else {
+            remove_unused(path)?;
         }
-    }
-    // The mapped stores lie in <directory>/<cluster>/<server>. The system removes only directories that are empty.
-    for path in &process.leaves {
-        let _ = path.parent().map(fs::remove_dir);
-        let _ = path.parent().and_then(Path::parent).map(fs::remove_dir);
     }
     Ok(kept)
 }
 
 /// Removes a store that no server has open, and the directories that are empty then.
 pub(crate) fn remove_unused(path: &Path) -> Result<(), ServiceError> {
-    if path.is_file() && !is_in_use(path) {
+    if path.is_file() && !is_locked(path) {
         remove_file(path).map_err(ServiceError::io("remove", path))?;
     }
+    // The mapped stores lie in <directory>/<cluster>/<server>. The system removes only directories that are empty.
     let _ = path.parent().map(fs::remove_dir);
     let _ = path.parent().and_then(Path::parent).map(fs::remove_dir);
     Ok(())
@@ -185,7 +181,7 @@ pub(crate) fn remove_unused(path: &Path) -> Result<(), ServiceError> {
 
 /// Removes the journal in a directory, unless a server writes it.
 pub(crate) fn remove_unused_directory(path: &Path) -> Result<(), ServiceError> {
-    if path.is_dir() && !is_in_use(&path.join("lock")) {
+    if path.is_dir() && !is_locked(&path.join("lock")) {
         star_journal::remove(path).map_err(ServiceError::io("remove", path))?;
     }
     Ok(())
@@ -198,11 +194,6 @@ pub(crate) fn write_private(path: &Path, text: &str) -> io::Result<()> {
     let file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
     durable_file::write(file, text.as_bytes())?;
     durable_file::rename(&temporary, path)
-}
-
-/// Whether another process holds the file: a store is locked by the server that writes it.
-fn is_in_use(path: &Path) -> bool {
-    File::open(path).is_ok_and(|file| matches!(file.try_lock_shared(), Err(fs::TryLockError::WouldBlock)))
 }
 
 #[allow(clippy::disallowed_methods, reason = "the date of a start is for people; nothing is measured with it")]

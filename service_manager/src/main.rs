@@ -9,7 +9,6 @@ mod keeper;
 mod launch;
 mod manager;
 mod objstore;
-mod ports;
 mod process;
 mod record;
 mod redis;

@@ -8,12 +8,14 @@ use std::{
 
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
-use star_core::config::{Backend, Config, Located, chosen_file, system_file};
+use star_core::{
+    config::{Backend, Config, Located, chosen_file, system_file},
+    machine::is_local,
+};
 
 use crate::{
     error::ServiceError,
     found::{self, Found},
-    ports::is_local,
     record::Directory,
 };
 
@@ -123,7 +125,7 @@ impl Settings {
         let mut local = Vec::new();
         for server in servers {
             let addr = resolve(&server.name, &server.addr)?;
-            if is_local(addr) {
+            if is_local(&addr.to_string()) {
                 let (store, journal) = (stores.join(&server.name), journals.join(&server.name));
                 local.push(LocalServer { name: server.name.clone(), addr, store, journal });
             }

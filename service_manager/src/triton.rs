@@ -18,7 +18,6 @@ use tokio::{
 use crate::{
     error::ServiceError,
     launch::Launch,
-    ports::is_local,
     record::{Directory, Service},
     settings::Settings,
     triton_proxy,
@@ -132,7 +131,7 @@ pub(crate) fn elsewhere(config: &TritonConfig) -> Option<String> {
     if config.program == TritonConfig::NO_PROGRAM {
         return Some(format!("triton.program is {:?}", config.program));
     }
-    let is_here = resolve(&config.http).is_ok_and(is_local);
+    let is_here = resolve(&config.http).is_ok_and(|addr| star_core::machine::is_local(&addr.to_string()));
     (!is_here).then(|| format!("triton.http, {}, is not an address of this machine", config.http))
 }
 

@@ -6,6 +6,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use star_core::machine::is_locked;
+
 use crate::output;
 
 /// How their names begin: `star-<command>-<pid>-<number>`.
@@ -105,10 +107,6 @@ fn remove_abandoned(parent: &Path) {
 
 /// Whether a server has a file locked there: its store, or its part of the control plane.
 fn is_in_use(directory: &Path) -> bool {
-    fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path()).any(|path| {
-        if path.is_dir() {
-            return is_in_use(&path);
-        }
-        File::open(&path).is_ok_and(|file| matches!(file.try_lock_shared(), Err(fs::TryLockError::WouldBlock)))
-    })
+    let mut paths = fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path());
+    paths.any(|path| if path.is_dir() { is_in_use(&path) } else { is_locked(&path) })
 }
