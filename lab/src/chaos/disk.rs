@@ -66,7 +66,7 @@ impl Drop for FullDisk {
 /// A disk for each server's journal. It must outlive the servers.
 #[derive(Debug)]
 pub(super) struct JournalDisks {
-    /// In the order of the servers.
+    /// In the order of the servers. They are unmounted before the directory is removed.
     pub(super) disks: Vec<FullDisk>,
     directory: OwnDirectory,
 }
@@ -92,13 +92,6 @@ impl JournalDisks {
     pub(super) fn cannot_mount(why: &str) -> CliError {
         CliError::new(format!("cannot mount file systems for the faults `disk` and `disks`: {why}"))
             .hint("they need root; without it, use --status kill,slow,hang,gateway,memory")
-    }
-}
-
-impl Drop for JournalDisks {
-    fn drop(&mut self) {
-        self.disks.clear();
-        self.directory.remove();
     }
 }
 

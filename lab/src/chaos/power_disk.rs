@@ -102,7 +102,6 @@ impl Drop for PowerDisk {
     fn drop(&mut self) {
         // It may not be mounted. Unmount lazily, because a process that was killed just now may still have files open.
         let _ = run(Command::new("umount").args([OsStr::new("--lazy"), self.path().as_os_str()]));
-        self.directory.remove();
     }
 }
 

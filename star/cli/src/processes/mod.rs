@@ -177,7 +177,7 @@ impl Processes {
 
     /// Leaves the logs where they are when all servers have stopped.
     pub fn keep_logs(&mut self) {
-        self.plan.keeps_logs = true;
+        self.plan.records.keep_but("control");
     }
 
     /// The addresses of all servers.

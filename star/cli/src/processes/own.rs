@@ -21,10 +21,11 @@ const STAYS: &str = "stays";
 const NAMES: usize = 1000;
 
 /// A directory that no other run uses. It is locked for as long as this program runs, so that a later run can tell whether
-/// it may clear it away.
+/// it may clear it away. Dropping it removes it.
 #[derive(Debug)]
 pub struct OwnDirectory {
     path: PathBuf,
+    kept_but: Option<&'static str>,
     _lock: File,
 }
 
@@ -45,7 +46,7 @@ impl OwnDirectory {
                 && lock.try_lock().is_ok()
                 && path.is_dir()
             {
-                return Ok(Self { path, _lock: lock });
+                return Ok(Self { path, kept_but: None, _lock: lock });
             }
         }
         Err(io::Error::other("cannot find an unused name for a temporary directory"))
@@ -56,13 +57,15 @@ impl OwnDirectory {
         &self.path
     }
 
-    /// Removes the directory with all that is in it.
-    pub fn remove(&self) {
-        remove(&self.path);
+    /// Has the drop remove only this part of the directory. The rest stays for good.
+    pub(super) fn keep_but(&mut self, part: &'static str) {
+        self.kept_but = Some(part);
     }
+}
 
-    /// Removes only this part of the directory. The rest stays for good.
-    pub(super) fn keep_but(&self, part: &str) {
+impl Drop for OwnDirectory {
+    fn drop(&mut self) {
+        let Some(part) = self.kept_but else { return remove(&self.path) };
         remove(&self.path.join(part));
         // Without this file a later run clears the directory away, which is a pity and no more.
         let _ = File::create(self.path.join(STAYS));

@@ -55,17 +55,15 @@ pub struct Plan {
     /// The stores, on the memory file system of the configuration.
     stores: OwnDirectory,
     /// Logs, and the servers' parts of the control plane.
-    records: OwnDirectory,
+    pub(super) records: OwnDirectory,
     /// The journals, if `records` is on a memory file system.
     journals: Option<OwnDirectory>,
-    /// Whether the logs stay when all else goes.
-    pub(super) keeps_logs: bool,
     /// Whether the objects are removed with the plan.
     pub(super) is_temporary: bool,
     /// The user's `[admin]` section.
     pub(crate) admin: star_core::config::AdminConfig,
-    /// Directories that others may use too, and that did not exist before.
-    new_directories: Vec<PathBuf>,
+    /// Dropped last, after the directories in them.
+    _new_directories: NewDirectories,
 }
 
 impl Plan {
@@ -148,9 +146,8 @@ impl Plan {
         let is_default = self.overrides.iter().rfind(|(key, _)| *key == default.0) == Some(&default);
         let disk = Path::new("/var/tmp");
         if is_default && is_in_memory(self.records.path()) && !is_in_memory(disk) && free_bytes(disk).is_some() {
-            let journals = OwnDirectory::make(disk, what)?;
+            let journals = self.journals.insert(OwnDirectory::make(disk, what)?);
             self.overrides.push(set("journal.directory", &journals.path().to_string_lossy()));
-            self.journals = Some(journals);
         }
         Ok(self)
     }
@@ -171,7 +168,7 @@ impl Plan {
     ) -> Result<Self, CliError> {
         let shared = [base.store.directory.as_path(), records];
         let new_directories =
-            shared.into_iter().filter(|directory| !directory.exists()).map(Path::to_path_buf).collect();
+            NewDirectories(shared.into_iter().filter(|directory| !directory.exists()).map(Path::to_path_buf).collect());
         let make = |parent: &Path| {
             OwnDirectory::make(parent, what).map_err(|error| {
                 CliError::from(error).context(format!("cannot create a directory in {}", parent.display()))
@@ -218,10 +215,9 @@ impl Plan {
             stores,
             records,
             journals: None,
-            keeps_logs: false,
             is_temporary: *storage == Storage::Temporary,
             admin: base.admin.clone(),
-            new_directories,
+            _new_directories: new_directories,
         })
     }
 
@@ -274,17 +270,13 @@ impl Plan {
     }
 }
 
-impl Drop for Plan {
-    /// Removes the stores, the logs, and directories that are empty then.
+/// Directories that others may use too, and that did not exist before. Dropping them removes those that are empty.
+#[derive(Debug)]
+struct NewDirectories(Vec<PathBuf>);
+
+impl Drop for NewDirectories {
     fn drop(&mut self) {
-        self.stores.remove();
-        self.journals.iter().for_each(OwnDirectory::remove);
-        if self.keeps_logs {
-            self.records.keep_but("control");
-        } else {
-            self.records.remove();
-        }
-        for directory in &self.new_directories {
+        for directory in &self.0 {
             // Fails if others have files there, and then it should.
             let _ = fs::remove_dir(directory);
         }

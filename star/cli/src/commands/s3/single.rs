@@ -7,7 +7,6 @@ mod key_folder;
 mod readiness;
 mod repair;
 mod site;
-mod temporary;
 
 use std::{
     net::{SocketAddr, TcpListener},
@@ -30,7 +29,7 @@ pub(super) use self::{
     directory::{CONFIG_FILE, GENERATED_KEY, KEY_FILE},
     repair::Consent,
 };
-use self::{readiness::wait_for, repair::LOSE_OBJECTS_HINT, temporary::TemporaryDirectory};
+use self::{readiness::wait_for, repair::LOSE_OBJECTS_HINT};
 use super::{
     AdminKey, AdminPort, Backend, DenyRules, Process, Report, S3Args, admin_options,
     cluster_keys::{self, Followers},
@@ -77,7 +76,7 @@ fn serve(global: &GlobalArgs, args: &S3Args, earlier_failure: Option<&FailureFil
     earlier_failure.into_iter().for_each(FailureFile::remove);
     // The file may be in the data directory, which exists only now.
     let access_log = process.open_access_log(args)?;
-    let store = TemporaryDirectory::create(&place_for_stores(&config))?;
+    let store = directory::create_temporary(&place_for_stores(&config))?;
     data.path().clone_into(&mut config.service.directory);
     store.path().clone_into(&mut config.store.directory);
     repair::check(&config, &data, consent)?;

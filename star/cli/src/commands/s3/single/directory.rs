@@ -11,11 +11,12 @@ use std::{
 use star_core::{Clock, durable_file, git_ignore, security::KeyFolder};
 use tracing::warn;
 
-use super::{AdminKey, Consent, TemporaryDirectory};
+use super::{AdminKey, Consent};
 use crate::{
     atomic_file::{AtomicFile, create_private_directory},
     error::CliError,
     private_files::SINGLE_ENTRIES,
+    processes::OwnDirectory,
 };
 
 pub(in crate::commands::s3) const KEY_FILE: &str = "client.key";
@@ -36,12 +37,12 @@ const LOCK_WAIT: Duration = Duration::from_secs(2);
 pub(in crate::commands::s3) struct DataDirectory {
     path: PathBuf,
     marker: File,
-    _temporary: Option<TemporaryDirectory>,
+    _temporary: Option<OwnDirectory>,
 }
 
 impl DataDirectory {
     pub(in crate::commands::s3) fn temporary() -> Result<Self, CliError> {
-        let temporary = TemporaryDirectory::create(&std::env::temp_dir())?;
+        let temporary = create_temporary(&std::env::temp_dir())?;
         fs::set_permissions(temporary.path(), Permissions::from_mode(0o700))?;
         let opened = Self::open(temporary.path(), Consent::None)?;
         Ok(Self { _temporary: Some(temporary), ..opened })
@@ -168,6 +169,15 @@ impl DataDirectory {
         let written = AtomicFile::create(&path).and_then(|file| file.finish_with(content));
         written.map_err(|error| CliError::new(format!("cannot write {}: {error}", path.display())))
     }
+}
+
+/// Creates a directory that is removed at exit, or after a crash by the next run.
+pub(super) fn create_temporary(parent: &Path) -> Result<OwnDirectory, CliError> {
+    std::path::absolute(parent).and_then(|parent| OwnDirectory::make(&parent, "s3")).map_err(|error| {
+        CliError::new(format!("cannot create a directory in {}: {error}", parent.display())).hint(
+            "TMPDIR chooses the place of temporary files, and `--set store.directory=DIR` that of the mapped store",
+        )
+    })
 }
 
 /// Returns whether `star s3 --single` has created a directory.
