@@ -3,7 +3,6 @@
 //! Files and pipes are read and written on other threads. The runtime's thread must stay free to send chunks, and to renew the holds
 //! that keep them.
 
-mod attributes;
 mod bucket_rules;
 mod download;
 mod input;
@@ -14,11 +13,10 @@ use std::{io, time::Duration};
 use star::{Cache, StarClient};
 
 pub(crate) use self::{
-    attributes::AttributeArgs,
     bucket_rules::{delete, delete_many},
     download::Download,
     input::Input,
-    upload::Upload,
+    upload::{AttributeArgs, Upload},
 };
 use crate::{
     args::{ConnectArgs, GlobalArgs},

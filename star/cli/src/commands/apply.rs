@@ -2,19 +2,26 @@
 
 mod cluster;
 mod execute;
-mod files;
 mod key_files;
 
-use std::{path::PathBuf, time::Duration};
+use std::{
+    env, fmt, io,
+    os::unix::ffi::OsStringExt,
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use clap::Args;
 use serde_json::json;
 use star_admin::format::counted;
-use star_core::config::units::parse_duration;
-use star_import::site::{Plan, Site};
+use star_core::{
+    bounded,
+    config::{expand_home, units::parse_duration},
+};
+use star_import::site::{FILE_BYTES_MAX, FileError, Inputs, Plan, Site};
 use tokio::task::LocalSet;
 
-use self::{cluster::Cluster, execute::Execution, files::SiteFile};
+use self::{cluster::Cluster, execute::Execution};
 use crate::{
     args::GlobalArgs,
     connection,
@@ -141,7 +148,7 @@ async fn apply(global: &GlobalArgs, args: &ApplyArgs, file: &SiteFile, site: &Si
     output::result(global, &summary, format!("applied {count}"))
 }
 
-fn print_difference(global: &GlobalArgs, plan: &Plan) -> std::io::Result<()> {
+fn print_difference(global: &GlobalArgs, plan: &Plan) -> io::Result<()> {
     for change in &plan.changes {
         if global.json {
             output::json_line(&json!({"change": change}))?;
@@ -158,4 +165,57 @@ fn print_difference(global: &GlobalArgs, plan: &Plan) -> std::io::Result<()> {
         ));
     }
     Ok(())
+}
+
+/// The file of the command. It also reads the secrets and policies that the file names.
+struct SiteFile {
+    /// `None` for stdin.
+    path: Option<PathBuf>,
+}
+
+impl SiteFile {
+    fn new(path: &Path) -> Self {
+        Self { path: (path != Path::new("-")).then(|| path.to_owned()) }
+    }
+
+    fn parse(&self) -> Result<Site, CliError> {
+        let bytes = match &self.path {
+            Some(path) => bounded::read_file(path, FILE_BYTES_MAX),
+            None => bounded::read(io::stdin(), FILE_BYTES_MAX),
+        };
+        let bytes = bytes.map_err(|error| CliError::usage(format!("cannot read {self}: {error}")))?;
+        Site::parse(&bytes, self).map_err(|error| self.invalid(&error))
+    }
+
+    /// Resolves a path in the file. For stdin or a pipe, it is relative to the working directory.
+    fn resolve(&self, path: &str) -> PathBuf {
+        let is_descriptor = |own: &Path| own.starts_with("/dev/fd") || own == Path::new("/dev/stdin");
+        let directory = self.path.as_deref().filter(|own| own.is_file() && !is_descriptor(own)).and_then(Path::parent);
+        directory.unwrap_or(Path::new("")).join(expand_home(path.into()))
+    }
+
+    fn invalid(&self, error: &FileError) -> CliError {
+        self.error_at(error.line, &error.message)
+    }
+
+    /// Returns the error for a line that is found before any change.
+    fn error_at(&self, line: usize, why: &str) -> CliError {
+        CliError::usage(format!("{self}, line {line}: {}", output::printable(why))).hint(NOTHING_CHANGED)
+    }
+}
+
+impl fmt::Display for SiteFile {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{}", self.path.as_deref().unwrap_or(Path::new("stdin")).display())
+    }
+}
+
+impl Inputs for SiteFile {
+    fn file(&self, path: &str) -> io::Result<Vec<u8>> {
+        bounded::read_file(&self.resolve(path), FILE_BYTES_MAX)
+    }
+
+    fn variable(&self, name: &str) -> Option<Vec<u8>> {
+        env::var_os(name).map(OsStringExt::into_vec)
+    }
 }

@@ -1,7 +1,6 @@
 //! Servers as processes of their own: started together, watched, and stopped so that nothing is left behind.
 
 mod child;
-mod host;
 mod own;
 mod plan;
 mod program;
@@ -9,11 +8,10 @@ mod program;
 use std::{path::PathBuf, time::Duration};
 
 use child::Child;
-pub use host::Host;
 pub use own::{OwnDirectory, of_runs};
 pub(crate) use plan::place_for_stores;
 pub use plan::{Plan, Storage};
-pub use program::Program;
+pub use program::{Host, Program};
 use rustix::process::Signal;
 use star_core::{Clock, Time, cluster::ServerInfo};
 use star_host::StartTimeout;

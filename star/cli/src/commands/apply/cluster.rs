@@ -11,7 +11,7 @@ use star_core::{
 use star_import::site::{Plan, Site, State};
 use star_s3::embedded::Service;
 
-use super::{NOTHING_CHANGED, files::SiteFile, key_files};
+use super::{NOTHING_CHANGED, SiteFile, key_files};
 use crate::{
     args::{ConnectArgs, GlobalArgs, TransportArg},
     commands::{

@@ -7,7 +7,7 @@ use star_core::security::Keyring;
 use star_import::site::{GeneratedKey, Plan, Run};
 use star_s3::buckets::DenyStore;
 
-use super::{cluster::Cluster, files::SiteFile, key_files};
+use super::{SiteFile, cluster::Cluster, key_files};
 use crate::{
     atomic_file::AtomicFile,
     commands::{

@@ -3,7 +3,6 @@
 mod client_key;
 mod config;
 mod directory;
-mod key_folder;
 mod readiness;
 mod repair;
 mod site;

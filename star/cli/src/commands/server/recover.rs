@@ -2,30 +2,39 @@
 
 mod local_data;
 pub(crate) mod only_server;
-mod probe;
-mod report;
 
-use std::io::{self, IsTerminal};
+use std::{
+    collections::BTreeSet,
+    io::{self, IsTerminal},
+    path::Path,
+    time::Duration,
+};
 
 use clap::Args;
+use serde_json::json;
 use star_control::{
     ClusterState, Standing, Versioned,
-    plan::{RecoveryRequest, plan_recovery},
+    plan::{RecoveryPlan, RecoveryRequest, plan_recovery},
     plane::Revision,
 };
 use star_core::{
-    Clock,
+    Clock, StarId,
     cluster::{ServerInfo, check_name},
     config::{Backend, Config},
+    network::{Cause, NetworkError},
 };
 use star_raft::{Member, RaftOptions, recovery};
+use tokio::task::JoinSet;
 
 use self::local_data::LocalData;
 use crate::{
     args::GlobalArgs,
+    connection,
     error::{CliError, CliResult, Exit},
-    output,
+    output, status,
 };
+
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 const EXAMPLES: &str = "\
 Examples:
@@ -77,7 +86,7 @@ pub(super) fn run(global: &GlobalArgs, config: &Config, args: &RecoverArgs) -> C
         check_name(survivor).map_err(|why| CliError::usage(format!("cannot keep {survivor:?}: {why}")))?;
     }
     let configured = |name: &str| config.cluster.servers.iter().find(|server| server.name == name);
-    probe::check_stopped(config, configured(name).into_iter().cloned().collect(), &args.assume_stopped)?;
+    check_stopped(config, configured(name).into_iter().cloned().collect(), &args.assume_stopped)?;
     let recorded = only_server::recorded_state(config, name)?;
     let is_control_lost = recorded.is_some();
     let (state, revision, voters) = match recorded {
@@ -94,7 +103,7 @@ pub(super) fn run(global: &GlobalArgs, config: &Config, args: &RecoverArgs) -> C
     let own_addr = addr(name).ok_or_else(|| {
         CliError::new(format!("the address of server {name} is unknown")).hint("add it to [cluster] servers")
     })?;
-    probe::check_stopped(config, known.clone(), &args.assume_stopped)?;
+    check_stopped(config, known.clone(), &args.assume_stopped)?;
 
     let request = RecoveryRequest {
         survivors: survivors.iter().map(|name| ServerInfo::new(name, addr(name).unwrap_or_default())).collect(),
@@ -117,12 +126,12 @@ pub(super) fn run(global: &GlobalArgs, config: &Config, args: &RecoverArgs) -> C
         super::remaining::warn_of_clock(name, &format!(" It shows {shown}, and counts from the server's start."));
     }
     if args.dry_run {
-        report::print(global, &survivors, &plan, args.lose_objects, None)?;
+        print_plan(global, &survivors, &plan, args.lose_objects, None)?;
         return Ok(Exit::Done);
     }
     if !args.others_stopped && known.iter().any(|server| server.name != *name) {
-        confirm(&report::lines(&survivors, &plan, args.lose_objects))?;
-        probe::check_stopped(config, known, &args.assume_stopped)?;
+        confirm(&plan_lines(&survivors, &plan, args.lose_objects))?;
+        check_stopped(config, known, &args.assume_stopped)?;
     }
     let document = Versioned { revision: plan.revision, value: plan.state.encode() };
     let options = raft_options(config, name, &own_addr);
@@ -134,7 +143,7 @@ pub(super) fn run(global: &GlobalArgs, config: &Config, args: &RecoverArgs) -> C
     } else {
         recovery::rewrite(&options, document, &survivors)?
     };
-    report::print(global, &survivors, &plan, args.lose_objects, Some(&old_file))?;
+    print_plan(global, &survivors, &plan, args.lose_objects, Some(&old_file))?;
     Ok(Exit::Done)
 }
 
@@ -156,7 +165,7 @@ fn read_control(config: &Config, name: &str) -> Result<(ClusterState, Revision, 
 /// Returns the options with which the control directory of a stopped server is read or written.
 pub(crate) fn raft_options(config: &Config, name: &str, addr: &str) -> RaftOptions {
     let directory = config.control_directory().join(&config.cluster.name).join(name);
-    let ttl = std::time::Duration::from_millis(config.control.lease_ttl_ms);
+    let ttl = Duration::from_millis(config.control.lease_ttl_ms);
     RaftOptions::new(&config.cluster.name, name, vec![Member::new(name, addr)], directory, ttl)
 }
 
@@ -178,4 +187,103 @@ fn confirm(plan: &[String]) -> Result<(), CliError> {
         return Ok(());
     }
     Err(CliError::new("the recovery was not confirmed, so nothing was changed"))
+}
+
+/// Fails if one of these servers responds. Also fails if one accepts the connection and gives no status, as a paused process does,
+/// unless it is in `assumed_stopped`.
+fn check_stopped(config: &Config, servers: Vec<ServerInfo>, assumed_stopped: &[String]) -> Result<(), CliError> {
+    let servers: BTreeSet<(String, String)> = servers.into_iter().map(|server| (server.name, server.addr)).collect();
+    let responses = connection::runtime()?.block_on(async {
+        let ask = |(name, addr): (String, String)| {
+            let client = status::single_client(&addr, PROBE_TIMEOUT, &config.admin_credentials());
+            async move { (name, addr, status::ask_through(&client).await) }
+        };
+        servers.into_iter().filter(|(_, addr)| !addr.is_empty()).map(ask).collect::<JoinSet<_>>().join_all().await
+    });
+    let mut running = BTreeSet::new();
+    let mut silent = BTreeSet::new();
+    for (name, addr, response) in responses {
+        match response {
+            // Another cluster may have taken over the address of a lost server.
+            Ok(status) if status.cluster.as_ref().is_none_or(|state| state.name() == config.cluster.name) => {
+                running.insert(format!("{name} at {addr}"));
+            }
+            Ok(_) => {}
+            Err(NetworkError::Unreachable { cause, .. }) if !cause.is_refusal() && cause != Cause::AwaitsUpgrade => {}
+            Err(_) if assumed_stopped.contains(&name) => {}
+            Err(_) => drop(silent.insert(format!("{name} at {addr}"))),
+        }
+    }
+    if !running.is_empty() {
+        return Err(CliError::new(format!(
+            "cannot recover while servers are running: {}",
+            Vec::from_iter(running).join(", ")
+        ))
+        .hint(
+            "stop all servers first. If a majority of the voters can still start, start them instead of recovering",
+        ));
+    }
+    if !silent.is_empty() {
+        let silent = Vec::from_iter(silent).join(", ");
+        return Err(CliError::new(format!(
+            "cannot recover: {silent} accepted a connection and gave no status, so it may be paused"
+        ))
+        .hint("kill that process. If it is not a Star server, add --assume-stopped NAME"));
+    }
+    Ok(())
+}
+
+/// Prints the plan and the next step. The first of `survivors` is the recovering server. `old_file` is `None` in a dry run,
+/// and empty if there was none.
+fn print_plan(
+    global: &GlobalArgs,
+    survivors: &[String],
+    plan: &RecoveryPlan,
+    accepts_loss: bool,
+    old_file: Option<&Path>,
+) -> io::Result<()> {
+    if global.json {
+        let RecoveryPlan { removed, unknown, current, stale, missing, .. } = plan;
+        return output::json_line(&json!({
+            "status": "OK", "dry_run": old_file.is_none(), "survivors": survivors, "removed": removed, "unknown": unknown,
+            "current": current, "stale": stale, "missing": missing, "old_file": old_file.map(Path::to_string_lossy),
+        }));
+    }
+    plan_lines(survivors, plan, accepts_loss).into_iter().try_for_each(output::line)?;
+    output::line(match old_file {
+        None => "dry run: nothing was changed".to_owned(),
+        Some(path) if path.as_os_str().is_empty() => format!("recovered: now start {}", survivors.join(", ")),
+        Some(path) => {
+            format!("the old control file is kept as {}\nrecovered: now start {}", path.display(), survivors.join(", "))
+        }
+    })
+}
+
+/// Describes what happens to each server and star.
+fn plan_lines(survivors: &[String], plan: &RecoveryPlan, accepts_loss: bool) -> Vec<String> {
+    let me = &survivors[0];
+    let removed = if plan.removed.is_empty() { "none".to_owned() } else { plan.removed.join(", ") };
+    let mut lines = vec![format!("keep: {}", survivors.join(", ")), format!("remove: {removed}")];
+    if !plan.unknown.is_empty() {
+        let unknown = plan.unknown.join(", ");
+        lines.push(format!(
+            "warning: {me} has no record of {unknown}. Check the spelling: all stars wait for every survivor"
+        ));
+    }
+    let older = match survivors.len() {
+        1 => "",
+        _ => "their latest writes are lost: they resume from an older copy if another survivor has one, and otherwise ",
+    };
+    let outcome = if accepts_loss { "start empty or from damaged files" } else { "stay unavailable" };
+    let groups = [
+        (&plan.current, "current", format!("a survivor held them in the last view that {me} knows")),
+        (&plan.stale, "stale", "only lost servers held them, so they resume from an older copy".to_owned()),
+        (&plan.missing, "missing", format!("{older}they {outcome}")),
+    ];
+    for (stars, label, meaning) in groups.into_iter().filter(|(stars, ..)| !stars.is_empty()) {
+        let stars: Vec<String> = stars.iter().map(StarId::to_string).collect();
+        lines.push(format!("{label}: stars {} ({meaning})", stars.join(" ")));
+    }
+    lines.push("writes that the lost servers accepted after the survivors had failed are lost in any star".to_owned());
+    lines
 }

@@ -2,7 +2,7 @@
 //!
 //! A repair never changes the journal, and deletes nothing: what it replaces stays in the directory as `NAME.damaged-N`.
 
-use std::path::Path;
+use std::{fs, io::ErrorKind, path::Path};
 
 use star_control::{
     ClusterState, Versioned,
@@ -14,17 +14,20 @@ use star_core::{
     Clock,
     cluster::ServerInfo,
     config::Config,
-    security::{Keyring, RevokedSecrets, ServerMode},
+    security::{Certificates, ClusterSecret, KeyError, KeyFolder, Keyring, RevokedSecrets, ServerMode},
 };
 use star_journal::has_recoverable_data;
 use star_raft::{RaftOptions, StartError, recovery};
 use tracing::warn;
 
-use super::{DataDirectory, config::SERVER_NAME, key_folder::KeyDamage};
+use super::{DataDirectory, config::SERVER_NAME, directory::KEY_FOLDER};
 use crate::{
     commands::{server::recover::raft_options, store::journal::OfflineJournal},
     error::CliError,
 };
+
+const SECRET: &str = "cluster.secret";
+const AUTHORITY: [&str; 2] = ["ca.crt", "ca.key"];
 
 /// What the operator allows a start to do. Each level includes the one before.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -181,4 +184,66 @@ fn rebuild_control(
     let kept = kept.as_deref().unwrap_or(Path::new("nothing")).display();
     warn!(%kept, "the control directory was rebuilt. Add the keys from `star keys add` again, or import them with `star keys import`");
     Ok(())
+}
+
+/// What is wrong with the key folder.
+#[derive(Debug)]
+struct KeyDamage {
+    message: String,
+    /// Whether its secret decrypts the client keys.
+    is_secret_intact: bool,
+}
+
+impl KeyDamage {
+    /// Checks the folder against the control plane's encrypted client keys. Fails if a permission is missing, which is no damage.
+    fn find(data: &DataDirectory, client_keys: Option<&[u8]>) -> Result<Option<Self>, CliError> {
+        let folder = data.path().join(KEY_FOLDER);
+        for path in AUTHORITY.into_iter().chain([SECRET]).map(|name| folder.join(name)) {
+            if let Some(error) = fs::File::open(&path).err().filter(|error| error.kind() == ErrorKind::PermissionDenied)
+            {
+                return Err(CliError::new(format!("cannot read {}: {error}", path.display()))
+                    .hint("run as the owner of the data directory, or correct the permissions"));
+            }
+        }
+        let secret =
+            star_core::bounded::read_text(&folder.join(SECRET)).ok().and_then(|text| ClusterSecret::from_text(&text));
+        let is_secret_intact =
+            secret.is_some_and(|secret| client_keys.is_none_or(|document| Keyring::decrypt(document, &secret).is_ok()));
+        let path = folder.display();
+        let message = match validate(&folder) {
+            _ if !KeyFolder::new(&folder).exists() => format!("the key folder {path} is missing"),
+            _ if !is_secret_intact => format!("the key folder {path} is damaged: {SECRET} is missing, or has changed"),
+            Err(why) => format!("the key folder {path} is damaged: {why}"),
+            Ok(()) => return Ok(None),
+        };
+        Ok(Some(Self { message, is_secret_intact }))
+    }
+
+    /// Replaces the folder by a new one, which has the old secret and the old CA if they are intact.
+    fn repair(&self, data: &DataDirectory) -> Result<(), CliError> {
+        let old = data.path().join(KEY_FOLDER);
+        let mut new = data.prepare_key_folder()?;
+        let copy = |name: &str, to: &Path| {
+            fs::copy(old.join(name), to.join(name)).and_then(|_| fs::File::open(to.join(name))?.sync_all())
+        };
+        let is_authority_intact = AUTHORITY.iter().all(|name| copy(name, &new).is_ok()) && validate(&new).is_ok();
+        if !is_authority_intact {
+            new = data.prepare_key_folder()?;
+        }
+        if self.is_secret_intact {
+            copy(SECRET, &new)?;
+        }
+        let kept = data.set_aside(&old, KEY_FOLDER)?;
+        data.install_key_folder()?;
+        let kept = kept.as_deref().unwrap_or(Path::new("nothing")).display();
+        warn!(%kept, "the key folder was replaced: {}", self.message);
+        if !is_authority_intact {
+            warn!("the server has a new CA. S3 clients are not affected, but Star's own clients need new key files");
+        }
+        Ok(())
+    }
+}
+
+fn validate(folder: &Path) -> Result<(), KeyError> {
+    Certificates::new(&KeyFolder::new(folder).read()?, &[]).map(drop)
 }
