@@ -13,7 +13,6 @@ mod listen;
 mod report;
 mod rollback;
 mod secret;
-pub(crate) mod service;
 mod single;
 
 use std::{net::TcpListener, sync::Arc, time::Duration};
@@ -21,9 +20,9 @@ use std::{net::TcpListener, sync::Arc, time::Duration};
 use star::{Options, StarClient, Transport};
 use star_core::{
     config::{Config, Located},
-    security::DenyRule,
+    security::{DenyRule, KeyRecord},
 };
-use star_s3::{AccessLog, Gateway, Keys, Metrics, S3Error, StartingGateway};
+use star_s3::{AccessKey, AccessLog, Gateway, Keys, Metrics, S3Error, Settings, StartingGateway, embedded::Service};
 use tokio::{
     runtime::Runtime,
     sync::watch,
@@ -64,6 +63,21 @@ pub(crate) fn run(global: &GlobalArgs, args: &S3Args) -> CliResult {
             if args.single { single::run(global, args) } else { cluster::run(global, args) }
         }
     }
+}
+
+/// Returns the gateway's operations, for a command that changes the settings of buckets.
+/// Policies may name `keys`, and their denies reach the servers.
+pub(crate) async fn connect_service(
+    global: &GlobalArgs,
+    config: &Config,
+    timeout: Duration,
+    keys: &[KeyRecord],
+) -> Result<Service, CliError> {
+    let keys = Keys::fixed(keys.iter().map(AccessKey::from_record).collect());
+    let settings = Settings { deny_store: Some(Arc::new(DenyRules::new(global, config))), ..Settings::default() };
+    let addrs: Vec<_> = connection::servers(&global.connect, config).into_iter().map(|(_, addr)| addr).collect();
+    let options = connection::without_frame_limit(connection::options(config, timeout, Transport::Tcp));
+    Ok(Box::pin(Service::connect(&addrs, options, keys, settings)).await?)
 }
 
 fn admin_options(global: &GlobalArgs, args: &S3Args, config: &Config, key: Option<&AdminKey>) -> admin::Options {

@@ -16,7 +16,7 @@ use crate::{
     args::{ConnectArgs, GlobalArgs, TransportArg},
     commands::{
         keys::admin::Admin,
-        s3::{check_admin, service},
+        s3::{check_admin, connect_service},
     },
     connection,
     error::CliError,
@@ -129,7 +129,7 @@ impl<'a> Cluster<'a> {
 
     /// Returns the gateway's operations, for policies that name these keys.
     pub(super) async fn service(&self, keys: &[KeyRecord]) -> Result<Service, CliError> {
-        Box::pin(service::connect(self.global, &self.config, self.timeout, keys)).await
+        Box::pin(connect_service(self.global, &self.config, self.timeout, keys)).await
     }
 
     /// Warns if the cluster has keys that this command cannot see.

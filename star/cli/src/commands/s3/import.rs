@@ -1,24 +1,26 @@
 //! `star s3 import`: copies buckets from another S3 server.
 
-mod key_list;
-mod skip;
-
 use std::{
     cell::RefCell,
+    collections::{BTreeMap, BTreeSet},
+    ffi::OsStr,
+    io,
     path::{Path, PathBuf},
     time::Duration,
 };
 
-use clap::Args;
+use clap::{
+    Arg, Args, Command,
+    builder::{PossibleValue, PossibleValuesParser, TypedValueParser},
+};
 use indicatif::ProgressBar;
 use serde_json::json;
 use star_admin::format::counted;
-use star_core::{Clock, config::units::parse_duration, security::Secret};
-use star_import::{Credentials, Event, Import, Options, Source, SourceOptions, Summary};
+use star_core::{Clock, bounded, config::units::parse_duration, security::Secret};
+use star_import::{Credentials, Event, Import, Options, Setting, Source, SourceOptions, Summary};
 use star_s3::embedded::Service;
 use tokio::task::LocalSet;
 
-use self::skip::{Skip, SkipParser};
 use super::{args::parse_bucket, cluster::check_admin};
 use crate::{
     args::{ConnectArgs, GlobalArgs, TransportArg},
@@ -46,6 +48,7 @@ Exit code 1: the import failed, or has listed something that it did not carry ov
 const REDRAW_EVERY: Duration = Duration::from_millis(200);
 /// How often progress is printed without a terminal.
 const PRINT_EVERY: Duration = Duration::from_secs(10);
+const KEYS_FILE_BYTES_MAX: usize = 256 << 20;
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
@@ -135,7 +138,7 @@ impl ImportArgs {
                     CliError::usage("--keys and --credentials cannot both read stdin").hint("put one into a file")
                 );
             }
-            options.keys = key_list::read(path, &self.buckets)?;
+            options.keys = read_keys(path, &self.buckets)?;
         }
         Ok(options)
     }
@@ -196,7 +199,7 @@ async fn service(global: &GlobalArgs, timeout: Duration) -> Result<Service, CliE
     if config.key_folder().is_readable() {
         keys = Admin::connect(global, config.clone()).await?.read().await?.1.keys;
     }
-    super::service::connect(global, &config, timeout, &keys).await
+    super::connect_service(global, &config, timeout, &keys).await
 }
 
 struct Progress {
@@ -249,7 +252,7 @@ fn print_summary(
     summary: Summary,
     has_finished: bool,
     elapsed: Duration,
-) -> std::io::Result<()> {
+) -> io::Result<()> {
     if global.json {
         let status = if has_finished && summary.problems == 0 { "OK" } else { "INCOMPLETE" };
         let seconds = elapsed.as_secs_f64();
@@ -284,4 +287,99 @@ fn print_summary(
         }
     }
     Ok(())
+}
+
+/// Settings, each with its bucket unless it is skipped in all.
+#[derive(Clone, Debug)]
+struct Skip(Vec<(Option<String>, Setting)>);
+
+impl Skip {
+    fn add_to(&self, options: &mut Options) {
+        for (bucket, setting) in &self.0 {
+            match bucket {
+                Some(bucket) => options.skipped_in_bucket.push((bucket.clone(), *setting)),
+                None => options.skipped.push(*setting),
+            }
+        }
+    }
+}
+
+/// Parses `[BUCKET:]SETTING,...`. A bucket holds for all settings behind it, so `a:acl,policy` affects no other bucket.
+#[derive(Clone)]
+struct SkipParser;
+
+fn setting_names() -> impl Iterator<Item = &'static str> {
+    Setting::OPTIONAL.iter().map(|setting| setting.name())
+}
+
+impl TypedValueParser for SkipParser {
+    type Value = Skip;
+
+    fn parse_ref(&self, command: &Command, arg: Option<&Arg>, value: &OsStr) -> Result<Skip, clap::Error> {
+        let mut bucket = None;
+        let mut skipped = Vec::new();
+        for mut item in value.to_string_lossy().split(',') {
+            if let Some((name, setting)) = item.split_once(':') {
+                bucket = Some(parse_bucket.parse_ref(command, arg, OsStr::new(name))?);
+                item = setting;
+            }
+            let name = PossibleValuesParser::new(setting_names()).parse_ref(command, arg, OsStr::new(item))?;
+            let setting = Setting::OPTIONAL.iter().find(|setting| setting.name() == name);
+            skipped.extend(setting.map(|setting| (bucket.clone(), *setting)));
+        }
+        Ok(Skip(skipped))
+    }
+
+    fn possible_values(&self) -> Option<Box<dyn Iterator<Item = PossibleValue> + '_>> {
+        Some(Box::new(setting_names().map(PossibleValue::new)))
+    }
+}
+
+type Keys = BTreeMap<String, BTreeSet<String>>;
+
+/// Reads the file of `--keys`, or stdin for `-`. `buckets` are those on the command line.
+fn read_keys(path: &Path, buckets: &[String]) -> Result<Keys, CliError> {
+    let bytes = if path == Path::new("-") {
+        bounded::read(io::stdin(), KEYS_FILE_BYTES_MAX)
+    } else {
+        bounded::read_file(path, KEYS_FILE_BYTES_MAX)
+    };
+    let keys = bytes.map_err(|error| error.to_string()).and_then(|bytes| parse_keys(&bytes, buckets));
+    keys.map_err(|why| CliError::usage(format!("cannot read keys from {}: {why}", path.display())))
+}
+
+fn parse_keys(bytes: &[u8], buckets: &[String]) -> Result<Keys, String> {
+    let text = star_core::text::decode_exact(bytes).map_err(|error| error.to_string())?;
+    // Spaces belong to a key. With the separator NUL, so do line breaks.
+    let separator = if text.contains('\0') { '\0' } else { '\n' };
+    let lines = text.split(separator).map(|line| line.strip_suffix('\r').filter(|_| separator == '\n').unwrap_or(line));
+    let mut keys = Keys::new();
+    for (line, number) in lines.zip(1..).filter(|(line, _)| !line.is_empty()) {
+        let named = if let [bucket] = buckets { Some((bucket.as_str(), line)) } else { line.split_once('/') };
+        let is_valid = |(bucket, key): &(&str, &str)| star_s3::check_bucket_name(bucket).is_ok() && !key.is_empty();
+        let malformed = || format!("line {number} is not BUCKET/KEY. For plain keys, name one bucket after the URL");
+        let (bucket, key) = named.filter(is_valid).ok_or_else(malformed)?;
+        keys.entry(bucket.to_owned()).or_default().insert(key.to_owned());
+    }
+    Ok(keys)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_usual_forms_give_the_same_keys() {
+        let windows = "\u{feff}a/ü \r\n\r\nb\r\n";
+        let little: Vec<_> = windows.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        let big: Vec<_> = windows.encode_utf16().flat_map(u16::to_be_bytes).collect();
+        let expected = Keys::from([("docs".to_owned(), ["a/ü ", "b"].map(str::to_owned).into())]);
+        for bytes in ["a/ü \nb".as_bytes(), "b\0a/ü \0".as_bytes(), windows.as_bytes(), &little, &big] {
+            assert_eq!(parse_keys(bytes, &["docs".to_owned()]).as_ref(), Ok(&expected));
+        }
+        assert_eq!(parse_keys("docs/a/ü \ndocs/b\n".as_bytes(), &[]), Ok(expected));
+        for bytes in [&b"docs/a\nb"[..], b"docs/", b"./docs/a", b"docs/\xff", &little[..5]] {
+            assert!(parse_keys(bytes, &[]).is_err(), "{bytes:?}");
+        }
+    }
 }
