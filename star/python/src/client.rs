@@ -19,7 +19,6 @@ use star_core::{Version, network::address, object::ByteRange};
 
 use crate::{
     cache::{Cache, Found},
-    closed::{ClosedFlag, closed_error},
     completions::Completions,
     connection::Connection,
     errors::{Raised, conflict, raise, written_version},
@@ -30,7 +29,7 @@ use crate::{
     room::Room,
     set_many::set_many,
     value::Part,
-    wait::wait,
+    wait::{ClosedFlag, closed_error, wait},
     watch::{Event, Watch},
     writer::Writer,
 };

@@ -5,11 +5,10 @@
 #![allow(clippy::used_underscore_items, reason = "the macros of PyO3 generate such items")]
 
 use pyo3::prelude::*;
+use xxhash_rust::xxh3::xxh3_128;
 
 mod cache;
-mod checksum;
 mod client;
-mod closed;
 mod completions;
 mod connection;
 mod draft;
@@ -24,14 +23,20 @@ mod set_many;
 mod value;
 mod wait;
 mod watch;
-mod window;
 mod writer;
+
+/// Returns the XXH3 hash of 128 bits, many times faster than Python's checksums. It detects changes, but does not resist constructed
+/// collisions.
+#[pyfunction]
+fn fast_checksum(py: Python<'_>, block: &[u8]) -> [u8; 16] {
+    py.detach(|| xxh3_128(block).to_le_bytes())
+}
 
 #[pymodule]
 mod _native {
     #[pymodule_export]
     use super::{
-        cache::Cache, cache::Folder, checksum::fast_checksum, client::Client, completions::Completions, draft::Draft,
+        cache::Cache, cache::Folder, client::Client, completions::Completions, draft::Draft, fast_checksum,
         info::ObjectInfo, models::infer, models::load_model, models::push_model, models::unload_model, object::Object,
         room::Room, watch::Event, watch::Watch, writer::Writer,
     };

@@ -6,7 +6,12 @@ use pyo3::{exceptions::PyValueError, prelude::*};
 use star_client::Subscription;
 use tokio::sync::Mutex;
 
-use crate::{closed::ClosedFlag, connection::Connection, errors::Raised, options::duration, wait::wait};
+use crate::{
+    connection::Connection,
+    errors::Raised,
+    options::duration,
+    wait::{ClosedFlag, wait},
+};
 
 /// A write or delete of a key. If `missed` is true, some events may have been lost: read the keys again.
 #[pyclass(frozen, get_all, eq, module = "starstore")]

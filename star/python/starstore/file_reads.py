@@ -8,8 +8,7 @@ import operator
 from typing import TYPE_CHECKING, Any
 
 from ._native import Cache
-from .errors import ReplacedError
-from .file_errors import StaleFileError
+from .errors import ReplacedError, StaleFileError
 
 if TYPE_CHECKING:
     from .client import Client

@@ -15,7 +15,7 @@ from typing import IO, TYPE_CHECKING, Any, Unpack
 
 from fsspec.transaction import Transaction
 
-from .file_errors import write_errors
+from .errors import write_errors
 from .file_reads import seek_target
 
 if TYPE_CHECKING:

@@ -27,7 +27,7 @@ from fsspec.spec import AbstractFileSystem
 from fsspec.utils import stringify_path
 
 from .client import CacheOption, Client, Transport, connect
-from .file_errors import FileConflictError, FolderError, not_found
+from .errors import FileConflictError, FolderError, not_found
 from .file_reads import ObjectFile, ReadFile, open_object, read_range
 from .file_writes import BUFFER_BYTES, CompressedFile, FileTransaction, NewFile
 from .options import WriteOptions
