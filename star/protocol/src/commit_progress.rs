@@ -69,10 +69,10 @@ fn first_write_after(replica: &Replica, seq: Seq) -> Option<&Buffered> {
     stamps.find_map(|(_, stamp)| replica.buffer.get(&stamp.write))
 }
 
-/// At the leader: returns the followers whose acks are the latest, if another one is far ahead of them. A joining member is still
-/// copying, and does not count.
-fn overdue_followers(replica: &Replica, now: Time) -> Vec<ServerId> {
-    let acks = replica.followers.acks().filter(|(id, _)| !replica.view.joining.contains(id));
+/// At the leader: returns the followers whose acks are the latest, if another one is far ahead of them. Joining members do not
+/// count while a large copy advances.
+fn overdue_followers(replica: &Replica, now: Time, is_copying: bool) -> Vec<ServerId> {
+    let acks = replica.followers.acks().filter(|(id, _)| !is_copying || !replica.view.joining.contains(id));
     let mut waits: Vec<_> = acks.map(|(id, acked)| (age(now, first_write_after(replica, acked)), id)).collect();
     waits.sort_unstable();
     let Some(((shortest, _), (longest, _))) = waits.first().zip(waits.last()) else { return Vec::new() };
@@ -122,6 +122,7 @@ impl CommitProgress {
         now: Time,
         config: &NodeConfig,
         replicas: &[Replica],
+        is_copying: bool,
         is_distant: impl Fn(ServerId) -> bool,
     ) {
         // A pause of this server is no evidence against another.
@@ -140,7 +141,9 @@ impl CommitProgress {
                 let sizes = replica.buffer.values().map(|write| u64::from(write.head.value_bytes));
                 self.largest_bytes = sizes.fold(self.largest_bytes, u64::max);
                 if replica.view.is_leader() {
-                    overdue.extend(overdue_followers(replica, now).into_iter().map(|id| (id, Symptom::Overdue)));
+                    overdue.extend(
+                        overdue_followers(replica, now, is_copying).into_iter().map(|id| (id, Symptom::Overdue)),
+                    );
                 } else if self.rate == 0 && is_leader_overdue(replica, config.me, now) {
                     // This server's own link may be the cause, so the report needs a second one.
                     overdue.entry(replica.view.leader).or_insert(Symptom::Slow);

@@ -323,7 +323,8 @@ impl<S: Store> StarNode<S> {
         if probes.is_cut_off(now, now < *lease_until) {
             return *progress = CommitProgress::default();
         }
-        progress.on_tick(now, &self.config, &self.replicas, |peer| probes.delays.is_distant(peer));
+        let is_copying = now < probes.copies_until;
+        progress.on_tick(now, &self.config, &self.replicas, is_copying, |peer| probes.delays.is_distant(peer));
         probes.delays.on_tick(now, |one, other| cluster.share_machine(one, other));
         if !probes.on_tick(now, counters.committed, progress.oldest_age()) {
             return;

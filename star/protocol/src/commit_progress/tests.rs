@@ -83,6 +83,25 @@ fn the_leader_reports_a_follower_that_answers_probes_and_does_not_ack() {
 }
 
 #[test]
+fn a_joining_member_that_does_not_ack_is_excused_only_while_a_copy_advances() {
+    let mut cluster = cluster();
+    let Input::Control(Control::Cluster(state)) = cluster.view(2) else { unreachable!() };
+    let mut state = ClusterState::clone(&state);
+    state.stars[0].joining = vec![ServerId(2)];
+    for id in 0..3 {
+        cluster.turn(id, vec![Input::Control(Control::Cluster(state.clone().into()))]);
+    }
+    cluster.deliver_all();
+    let drops = |from, _, message: &Message| from == 2 && !is_probe(message);
+    cluster.write(0, 1);
+    for _ in 0..15 {
+        cluster.nodes[0].shared.probes.record_copy(cluster.now, 1 << 20);
+        assert_eq!(run(&mut cluster, 1, drops)[0], []);
+    }
+    assert_eq!(run(&mut cluster, 13, drops)[0], [(2, Symptom::Overdue)]);
+}
+
+#[test]
 fn followers_report_a_leader_that_answers_probes_and_orders_nothing() {
     let mut cluster = cluster();
     (1..3).for_each(|origin| cluster.write(origin, 1));
