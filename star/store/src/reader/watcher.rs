@@ -9,6 +9,7 @@
 )]
 
 use std::{
+    ffi::c_void,
     io,
     mem::MaybeUninit,
     ptr,
