@@ -459,7 +459,8 @@ TABLE: dict[str, tuple[Attempt, str, int]] = {
     "compact header": (native(lambda: compact(REQUEST, bytes(3 * MIB))), "the message has", 12),
     "compact keys": (native(lambda: compact(REQUEST, b"\4" + many(b"\0", 2_000_000))), "the limit is 1024", 12),
     "compact entries": (native(lambda: compact(REQUEST, b"\5" + many(bytes(3), 690_000))), "the limit is 1024", 12),
-    "compact prefixes": (native(lambda: compact(REQUEST, b"\7\7" + many(b"\0", 2_000_000))), TOO_MANY, 12),
+    "compact prefixes": (native(lambda: compact(REQUEST, b"\3\0\0\1\0\0" + longest(b"\0"))), TOO_MANY, 12),
+    "compact listed shards": (native(lambda: compact(REQUEST, b"\3\0\0\1" + longest(b"\0"))), TOO_MANY, 12),
     "compact metadata": (
         native(lambda: compact(REQUEST, b"\7\0\1k\0\0" + many(b"", 250_000) + numbered(b"\6%06d\0", 250_000))),
         "too many elements",
@@ -467,7 +468,7 @@ TABLE: dict[str, tuple[Attempt, str, int]] = {
     ),
     "compact runs": (native(lambda: compact(REQUEST, b"\7\0\1k" + PUT_OPTIONS + longest(bytes(3)))), TOO_MANY, 12),
     "compact held runs": (native(lambda: compact(REQUEST, b"\7\2\1k\0" + longest(b"\0"))), TOO_MANY, 12),
-    "compact shards": (native(lambda: compact(REQUEST, b"\7\6\0\0" + longest(b"\0"))), TOO_MANY, 12),
+    "compact shards": (native(lambda: compact(REQUEST, b"\7\5\0\0" + longest(b"\0"))), TOO_MANY, 12),
     "local header": (native(lambda: compact(LOCAL, bytes(3 * MIB))), "the message has", 12),
     "gateway message": (native(lambda: compact(GATEWAY, bytes(MIB))), "bytes", 12),
     "peer length": (native(lambda: compact(PEER, b"", tail_bytes=1 << 31)), "the limit is 25165824", 12),
