@@ -145,6 +145,10 @@ impl PeerReports {
             let measured = slow.filter(|(id, _)| *id == server.id).map(|(_, symptom)| *symptom);
             let symptom = measured.chain(flaps.then_some(Symptom::Flapping)).max();
             let before = peer.reported;
+            // A server without a lease measures nothing, so that time is no sign of a recovery.
+            if before.is_some() {
+                peer.symptom_at = peer.symptom_at.max(self.outage_at);
+            }
             peer.update_report(now, symptom, server.is_demoted(), self.bug);
             log_report(&server.name, before, peer.reported);
             reports.extend(peer.reported.map(|symptom| Impairment::Peer(server.id, symptom)));
@@ -228,6 +232,17 @@ mod tests {
             1 + observer.wait(then_well_for)
         };
         assert_eq!([400, 400, 400, 400, 400, 400, 700, 400].map(&mut relapse), [10, 20, 40, 80, 160, 300, 300, 10]);
+    }
+
+    #[test]
+    fn an_outage_of_the_control_plane_does_not_end_a_demotion() {
+        let mut observer = Observer::new();
+        observer.reports.slow = vec![(SICK, Symptom::Slow)];
+        assert_eq!(observer.wait(1), 1);
+        observer.reports.slow.clear();
+        observer.now = observer.now + Duration::from_secs(20);
+        observer.reports.record_outage(observer.now);
+        assert_eq!(observer.wait(100), 9);
     }
 
     #[test]
