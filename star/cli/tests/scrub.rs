@@ -98,5 +98,5 @@ fn a_scrub_needs_an_admin_key_and_the_status_needs_no_right() {
     let text = cluster.run_as(Some(&admin), &["scrub"]).expect(0).stdout;
     assert!(text.starts_with("All replicas are equal"), "{text}");
     let details = cluster.run(&["status", "--details"]).expect(0).stdout;
-    assert!(details.contains("last comparison of all replicas: "), "{details}");
+    assert!(details.contains("last comparison of the serving replicas: "), "{details}");
 }

@@ -43,6 +43,7 @@ fn check_follows_a_cluster_that_loses_its_majority_and_recovers() {
         "Degraded: c is down, and one more failure can cause an outage; restart it, or run `star server remove c`.";
     assert_eq!(check(&place, degraded), Some(5));
     assert!(place.run(&["status"]).expect(0).stdout.contains("; voters: a b c; not voting: c\n"));
+    assert!(place.run(&["index"]).expect(0).stdout.contains("c: unknown, because it is starting or does not answer"));
 
     servers.kill("b");
     let outage = "Unavailable: the control plane has no majority, as 1 of 3 voters works; start b or c; if they are lost for \

@@ -96,7 +96,12 @@ fn no_majority(cluster: &Cluster<'_>, quorum: &Quorum<'_>) -> Option<Problem> {
     let they = plural(missing.len(), "it is", "they are");
     let how =
         if verb == "start" { "" } else { " (a repair is a restart with its control directory intact and writable)" };
-    let action = format!("{verb} {which}{how}; if {they} lost for good, see `star server recover`");
+    let first = if missing.iter().any(|name| cluster.has_timed_out(name)) {
+        "run `star status` elsewhere, because this machine may be cut off, perhaps only for large packets (MTU). If it says the same, "
+    } else {
+        ""
+    };
+    let action = format!("{first}{verb} {which}{how}; if {they} lost for good, see `star server recover`");
     Some(Problem::new(ProblemKind::NoMajority, &missing, cause, action))
 }
 

@@ -9,7 +9,8 @@ use crate::status::storage::LISTED_STARS_MAX;
 pub(super) const WAIT_FOR_JOURNAL: &str = "wait until the journal is loaded, which can take minutes";
 
 /// The advice for servers whose status requests time out.
-pub(super) const MAY_HANG: &str = "a process may hang, or a machine may be cut off";
+pub(super) const MAY_HANG: &str =
+    "a process may hang, or a machine may be cut off, perhaps only for large packets (MTU)";
 
 /// Returns the sentence for a cluster with this worst problem.
 pub(super) fn summary(

@@ -40,12 +40,12 @@ pub(crate) fn run(global: &GlobalArgs, args: &IndexArgs) -> CliResult {
     if args.action == Some(Action::Compact) {
         return runtime.block_on(compact::run(global, &config));
     }
-    let indexes = runtime.block_on(survey::indexes(global, &config));
+    let (indexes, missing) = runtime.block_on(survey::indexes_and_missing(global, &config));
     if indexes.is_empty() {
         return Err(CliError::new("no server reports its key index").hint("`star status` shows why"));
     }
     if global.json {
-        output::json_line(&json!({ "status": "OK", "servers": indexes }))?;
+        output::json_line(&json!({ "status": "OK", "servers": indexes, "absent": missing }))?;
         return Ok(Exit::Done);
     }
     for (name, index) in &indexes {
@@ -54,6 +54,9 @@ pub(crate) fn run(global: &GlobalArgs, args: &IndexArgs) -> CliResult {
         } else {
             key_index::lines(name, index).into_iter().try_for_each(output::line)?;
         }
+    }
+    for name in missing {
+        output::line(format!("{name}: unknown, because it is starting or does not answer"))?;
     }
     Ok(Exit::Done)
 }

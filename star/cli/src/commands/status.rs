@@ -290,7 +290,7 @@ fn last_comparison(cluster: &ClusterStatus) -> Option<String> {
         Some(ages_s) => format!("{} ago", output::uptime(Duration::from_secs(ages_s.into_iter().max()?))),
         None => "none yet by the current leaders. `star scrub` runs one".to_owned(),
     };
-    Some(format!("last comparison of all replicas: {when}"))
+    Some(format!("last comparison of the serving replicas: {when}"))
 }
 
 /// Returns the line on how the servers answer reads, which is nearly always the same way.

@@ -129,3 +129,12 @@ fn a_server_that_may_hang_is_not_called_down() {
         assert!(summary.starts_with(start) && summary.contains("may hang"), "{summary}");
     }
 }
+
+#[test]
+fn a_server_that_reaches_no_other_voter_doubts_its_own_network() {
+    let summary = cluster("a b c", "a b c", &["a b c"]).down("b c").no_lease("a").assess_with_timeouts().summary;
+    assert!(
+        summary.contains("1 of 3 voters works; run `star status` elsewhere, because this machine may be cut off"),
+        "{summary}"
+    );
+}
