@@ -61,12 +61,14 @@ pub(super) fn next_due() -> Option<Duration> {
 
 /// Logs the counts of the intervals that have ended.
 pub(super) fn log_counts() {
-    let ended = REPEATS.lock().take_due(Clock.now());
-    for Tracked { level, text, repeated, .. } in ended {
+    let now = Clock.now();
+    let ended = REPEATS.lock().take_due(now);
+    for Tracked { level, text, last_at, repeated, .. } in ended {
+        let seconds_ago = now.since(last_at).as_secs();
         if level == Level::ERROR {
-            tracing::error!(repeated, "{text}");
+            tracing::error!(repeated, seconds_ago, "{text}");
         } else {
-            tracing::warn!(repeated, "{text}");
+            tracing::warn!(repeated, seconds_ago, "{text}");
         }
     }
 }
@@ -121,6 +123,7 @@ struct Tracked {
     level: Level,
     /// That of the latest occurrence.
     text: String,
+    last_at: Time,
     /// The occurrences since the last line.
     repeated: u64,
     /// The end of the interval.
@@ -138,11 +141,15 @@ impl Repeats {
     fn record(&mut self, now: Time, identity: u64, level: Level, text: &str) -> bool {
         if let Some(event) = self.events.get_mut(&identity) {
             text[..text.floor_char_boundary(TEXT_BYTES_MAX)].clone_into(&mut event.text);
+            event.last_at = now;
             event.repeated += 1;
             return false;
         }
         if self.events.len() < EVENTS_MAX {
-            self.events.insert(identity, Tracked { level, text: String::new(), repeated: 0, due: now + INTERVAL });
+            self.events.insert(
+                identity,
+                Tracked { level, text: String::new(), last_at: now, repeated: 0, due: now + INTERVAL },
+            );
         }
         true
     }
@@ -177,6 +184,16 @@ mod tests {
         }
         assert_eq!(lines, [(0, 1), (60, 59), (120, 60), (180, 30), (300, 1)]);
         assert!(repeats.events.is_empty());
+    }
+
+    #[test]
+    fn a_count_has_the_time_of_the_last_occurrence() {
+        let mut repeats = Repeats::default();
+        let at = |second| Time::ZERO + Duration::from_secs(second);
+        for second in [0, 10, 35] {
+            repeats.record(at(second), 1, Level::WARN, "slow");
+        }
+        assert_eq!(repeats.take_due(at(60))[0].last_at, at(35));
     }
 
     #[test]
