@@ -83,7 +83,19 @@ unsafe impl GlobalAlloc for Allocator {
 
     #[inline]
     unsafe fn realloc(&self, block: *mut u8, layout: Layout, new_bytes: usize) -> *mut u8 {
-        // SAFETY: the caller's contract is the same.
-        unsafe { MiMalloc.realloc(block, layout, new_bytes) }
+        if !is_returned(layout) || new_bytes <= layout.size() {
+            // SAFETY: the caller's contract is the same.
+            return unsafe { MiMalloc.realloc(block, layout, new_bytes) };
+        }
+        // mimalloc would free the old block without discarding its pages.
+        // SAFETY: the caller guarantees that the new layout is valid, and owns the old block, which the new one is longer than.
+        unsafe {
+            let grown = self.alloc(Layout::from_size_align_unchecked(new_bytes, layout.align()));
+            if !grown.is_null() {
+                grown.copy_from_nonoverlapping(block, layout.size());
+                self.dealloc(block, layout);
+            }
+            grown
+        }
     }
 }

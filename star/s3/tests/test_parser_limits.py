@@ -732,6 +732,25 @@ def test_long_frames_fit_the_smallest_budget_beside_a_full_store(full_server: tu
     assert b"status" in exchange(pid, port, framed(b'{"type":"GET","key":"none"}'))[0]
 
 
+def is_read(port: int) -> bool:
+    """Returns whether no open connection of this port has bytes in the kernel's queues."""
+    rows = (line.split() for line in Path("/proc/net/tcp").read_text().splitlines())
+    return all(row[4] == "00000000:00000000" for row in rows if f"0100007F:{port:04X}" in row and row[3] == "01")
+
+
+def test_a_frame_that_outgrows_its_buffer_takes_its_memory_once(tmp_path: Path) -> None:
+    port = free_ports(2)
+    frame = memoryview(compact_set(40 * MIB))
+    with serving(tmp_path, port, 128 * MIB) as pid, socket.create_connection(("127.0.0.1", port), TIMEOUT) as link:
+        before = heap_bytes(pid)
+        # The first read decides the buffer's size: 128 times as much.
+        link.sendall(frame[: 60 * KIB])
+        wait_until(lambda: is_read(port))
+        link.sendall(frame[60 * KIB : -1])
+        wait_until(lambda: is_read(port))
+        assert 39 * MIB < heap_bytes(pid) - before < 44 * MIB
+
+
 def test_a_small_budget_does_not_limit_the_frames_of_other_servers(tmp_path: Path) -> None:
     port = free_ports(2)
     with serving(tmp_path, port, 128 * MIB) as pid:
