@@ -200,15 +200,14 @@ fn a_cluster_of_two_demotes_nobody() {
 #[test]
 fn a_server_that_keeps_losing_its_lease_stays_out() {
     let scenario = Scenario::start(&Place::new(3).with_lease(Duration::from_secs(2)));
-    // Without writes there are no probes, so only the lost leases can cause a report.
-    wait_until("it is demoted", || {
+    // A peer that has missed one loss may report the stopped server as slow first.
+    wait_until("it is demoted, and both peers report its lost leases", || {
         scenario.servers.signal(scenario.sick_name(), Signal::STOP);
         scenario.wait_for_row("it has lost its lease and its stars", |row| row["lease"] == false && row["views"] == 0);
         scenario.servers.signal(scenario.sick_name(), Signal::CONT);
         scenario.wait_for_row("it is back, or demoted", |row| is_member(row) || is_demoted(row));
-        is_demoted(&scenario.row())
+        is_demoted(&scenario.row()) && scenario.symptoms() == [Symptom::Flapping; 2]
     });
-    assert_eq!(scenario.symptoms(), [Symptom::Flapping; 2]);
     scenario.assert_row_stays(is_demoted);
 }
 
