@@ -39,7 +39,7 @@ PARTS ?=
 .DEFAULT_GOAL := help
 # Cargo builds in parallel by itself, and two targets at once would compete for the package manager and the profile.
 .NOTPARALLEL:
-.PHONY: help install build dist programs test-dist run quick test stress soak lint check python fmt redis objstore triton stop status bench profile sim chaos damage measure-upgrade fuzz sanitize clean tools built-tools
+.PHONY: help install build dist programs test-dist run quick test test-extended stress soak lint check python fmt redis objstore triton stop status bench profile sim chaos damage measure-upgrade fuzz sanitize clean tools built-tools
 
 # Lists the targets with "##" and their descriptions, and then the names of those with "###".
 help:
@@ -73,13 +73,17 @@ run: ## Run a demo: store the files of DIR=. in five servers, kill and restart t
 	@echo "note: this build is only partly optimized, so that it compiles sooner; 'make bench' measures Star's speed" >&2
 	$(BUILD)/demo/star-demo $(DIR)
 
-quick: ## Run the Rust tests that take little time
+quick: ## Run only the Rust tests of `make test`
 	scripts/need.sh cc
-	scripts/test.sh --quick
+	scripts/test.sh quick
 
-test: ## Run the tests; installs what they need (cargo-nextest, Redis, Python packages, valgrind, Chromium, Prometheus, Triton)
+test: ## Run the basic tests, which need no root; installs cargo-nextest and Python packages into target/
 	scripts/need.sh cc
-	scripts/test.sh $(if $(WITH_LINTS),--lint)
+	scripts/test.sh basic
+
+test-extended: ### Run the other tests of .ci/run, as root; installs Redis, valgrind, Chromium, Prometheus and Triton
+	scripts/need.sh cc
+	scripts/test.sh extended
 
 stress: ### Run the tests that your change adds or alters ROUNDS=20 times, beside busy processes; BASE=COMMIT or TESTS=NAME selects others
 	scripts/need.sh cc
@@ -89,7 +93,7 @@ soak: ### Run the long tests, or PARTS="rust docs sim chaos damage disks ageing 
 	scripts/need.sh cc
 	scripts/soak.sh $(PARTS)
 
-check: lint test ### Run `make lint` and `make test`; .ci/run does that too, and allows no skips
+check: lint test ### Run `make lint` and `make test`
 
 lint: ## Check the format, lints, types and API docs
 	CARGO="$(CARGO)" scripts/lint.sh

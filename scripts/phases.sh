@@ -4,8 +4,6 @@
 
 phases=()
 declare -A background=()
-# The CPU seconds that phases should take at most. The report shows them, and no run fails for them.
-declare -A budgets=()
 
 # measure NAME COMMAND...: runs a command, whose output goes to stdout, and records its result.
 measure() {
@@ -60,14 +58,11 @@ trap 'exit 143' TERM
 # It reads the summaries of nextest, cargo test and pytest. A skip is a line `SKIPPED [COUNT] WHAT: REASON`, as pytest prints it.
 # A line `RERUN TEST` precedes the second run of a test.
 report() {
-    local name files=() limits=
+    local name files=()
     for name in "${phases[@]}"; do
         files+=("$logs/$name.log" "$logs/$name.result")
-        limits+="${budgets[$name]:-0} "
     done
-    awk -v strict="${CI:-}" -v elapsed="$SECONDS" -v limits="$limits" '
-        BEGIN { split(limits, budgets) }
-        function budget(seconds) { return seconds ? seconds " s" : "" }
+    awk -v strict="${CI:-}" -v elapsed="$SECONDS" '
         function count(word,    field) {
             for (field = 1; field < NF; field++) if ($(field + 1) ~ "^" word) return $field
             return 0
@@ -75,11 +70,8 @@ report() {
         FILENAME ~ /\.result$/ {
             name = FILENAME
             gsub(/^.*\/|\.result$/, "", name)
-            limit = budgets[++rows]
-            state = ($1 ? "FAILED" : "ok") (limit && $3 + $4 > limit ? ", over its budget" : "")
-            table = table sprintf("%-28s %6d s %6d s %8s %7s  %s\n", name, $2, $3 + $4, budget(limit), tests ? tests : "", state)
+            table = table sprintf("%-28s %6d s %6d s %7s  %s\n", name, $2, $3 + $4, tests ? tests : "", $1 ? "FAILED" : "ok")
             all_cpu += $3 + $4
-            all_budgets += limit
             if ($1) failed_phases = failed_phases " " name
             else passed_phases++
             if ($1) failed_tests = failed_tests failed_in_phase
@@ -110,8 +102,8 @@ report() {
             skipped += number
         }
         END {
-            printf "\n%-28s %8s %8s %8s %7s\n%s", "phase", "elapsed", "CPU", all_budgets ? "budget" : "", "tests", table
-            printf "%-28s %6d s %6d s %8s\n\n", "total", elapsed, all_cpu, budget(all_budgets)
+            printf "\n%-28s %8s %8s %7s\n%s", "phase", "elapsed", "CPU", "tests", table
+            printf "%-28s %6d s %6d s\n\n", "total", elapsed, all_cpu
             printf "%s", failed_tests
             if (passed + failed + skipped) printf "total: %d passed, %d failed, %d skipped\n", passed, failed, skipped
             else printf "total: %d of %d phases passed\n", passed_phases, (ARGC - 1) / 2

@@ -52,13 +52,13 @@ install_maturin() {
     pip "$tools" 'maturin>=1.9.4,<2'
 }
 
-# Builds the wheel with the cargo profile $1 into the directory $2, and removes older wheels there.
+# Builds the wheel with the cargo profile $1 into the directory $2, and removes older wheels there. Further arguments go to maturin.
 build() {
     install_maturin
     mkdir -p "$2"
     rm -f "$2"/starstore-*.whl
     CARGO_TARGET_DIR="$target" "$tools/bin/maturin" build --quiet --profile "$1" --interpreter "$python" \
-        --manifest-path star/python/Cargo.toml --out "$2"
+        --manifest-path star/python/Cargo.toml --out "$2" "${@:3}"
     wheel="$(echo "$2"/starstore-*.whl)"
 }
 
@@ -83,8 +83,8 @@ has_triton() { [ -e "$triton/server" ] && is_supported "$triton"; }
 # Builds the debug wheel with the program $1, and installs it.
 prepare() {
     install_libraries
-    REAL_CARGO="${CARGO:-cargo}" CARGO="$PWD/scripts/cargo-for-test-wheel.sh" build dev "$target/python-test/wheel"
-    # The tests on Triton need the package there, too. `make test` installs Triton.
+    build dev "$target/python-test/wheel" --features star-core/planted-bugs
+    # The tests on Triton need the package there, too. `make test-extended` installs Triton.
     ! has_triton || install_wheel "$triton"
     # Compressing a debug program would take many seconds.
     add_program "${1:?the program star}" store

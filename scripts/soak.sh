@@ -34,16 +34,16 @@ submake() { MAKEFLAGS='' make --no-print-directory CARGO="$cargo" "$@"; }
 # long_tests FILTER [OPTION...]: the Rust tests that the gate leaves out.
 long_tests() {
     scripts/cargo-tool.sh cargo-nextest && scripts/need.sh redis-server ip mkfs.ext4 && scripts/triton.sh "$target/triton" || return
-    build_tests && nextest "$step" "($long) and ($1)" "${@:2}"
+    build_tests && nextest "$step" "$1" --profile soak "${@:2}"
 }
 
-computing_tests() { long_tests "$computing" --profile idle; }
+computing_tests() { long_tests 'group(computing)'; }
 
-mutation_tests() { scripts/cargo-tool.sh cargo-nextest && build_tests && FUZZ_PERCENT=$((100 * scale)) nextest "$step" 'package(star-fuzz)' --profile idle; }
+mutation_tests() { scripts/cargo-tool.sh cargo-nextest && build_tests && FUZZ_PERCENT=$((100 * scale)) nextest "$step" 'package(star-fuzz)'; }
 
-server_tests() { long_tests "not ($computing) and not test(survives_every_cut)" --test-threads 2; }
+server_tests() { long_tests 'not group(computing) and not test(/^migrate::/)' --test-threads 2; }
 
-migration_tests() { TEST_STAR_SECONDS=3500 long_tests 'test(survives_every_cut)' --test-threads 2; }
+migration_tests() { TEST_STAR_SECONDS=3500 long_tests 'test(/^migrate::/)' --test-threads 2; }
 
 program_docs() { RUSTDOCFLAGS="-D warnings" "$cargo" doc --workspace --no-deps --bins; }
 

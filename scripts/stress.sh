@@ -42,15 +42,15 @@ mapfile -t python_tests < <(awk -F '\t' -v root="$PWD" '$1 == "pytest" { print r
 
 scripts/cargo-tool.sh cargo-nextest
 build_tests 2>&1 | { grep --line-buffered -v '^ *Executable' || true; }
-list() { cargo-nextest nextest list "${targets[@]}" --cargo-quiet --message-format oneline --filterset "$1"; }
+list() { cargo-nextest nextest list "${targets[@]}" --ignore-default-filter --cargo-quiet --message-format oneline --filterset "$1"; }
 count() { list "$1" | wc -l; }
 list "$filter" | tee "$logs/rust-tests"
 [ ${#python_tests[@]} -eq 0 ] || printf '%s\n' "${python_tests[@]#"$PWD/"}"
 for name in $(sed -n 's/.*test(\/(^|::)(\(.*\))$\/)$/\1/p' "$logs/tests" | tr '|' ' '); do
     grep -qE "[ :]$name$" "$logs/rust-tests" || echo "warning: $name does not run: it is ignored, or its file has no \`mod\` line" >&2
 done
-rust_tests="$(count "$filter and not ($computing)")"
-computing_tests="$(count "$filter and ($computing)")"
+rust_tests="$(count "$filter and not group(computing)")"
+computing_tests="$(count "$filter and group(computing)")"
 [ $((rust_tests + computing_tests + ${#python_tests[@]})) -gt 0 ] || fail "no test of the gate matches; ignored tests run in make soak"
 [ ${#python_tests[@]} -eq 0 ] || scripts/python.sh prepare "$target/debug/star"
 
@@ -72,12 +72,12 @@ repeat_rust() {
     local round
     for round in $(seq "$rounds"); do
         echo "round $round of $rounds"
-        nextest rust "$filter and not ($computing)" || { echo "round $round of $rounds has failed"; return 1; }
+        nextest rust "$filter and not group(computing)" --ignore-default-filter || { echo "round $round of $rounds has failed"; return 1; }
     done
 }
 
 # Tests that only compute have the same result each time.
-[ "$computing_tests" -eq 0 ] || run_phase computing nextest computing "$filter and ($computing)" --profile idle || true
+[ "$computing_tests" -eq 0 ] || run_phase computing nextest computing "$filter and group(computing)" --ignore-default-filter || true
 echo "== $rust_tests Rust and ${#python_tests[@]} Python tests run $rounds times, beside $(nproc) busy processes"
 for number in $(seq "$(nproc)"); do
     set -m

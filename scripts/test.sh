@@ -1,18 +1,25 @@
 #!/usr/bin/env bash
-# Installs what the tests need, builds and runs them, and prints the time of each phase: test.sh [--quick|--lint]
-# --quick leaves out the slow tests, the doc tests, the Python suites and the packages. --lint adds the checks of `make lint`.
+# Installs what a tier of tests needs, builds and runs it, and prints the time of each phase: test.sh quick|basic|extended
+# `basic` is `make test`, `quick` its Rust tests, and `extended` the other tests of the gate.
 # With CI=true, anything that cannot run is a failure. Otherwise the last line names and counts what was skipped.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
-is_quick=
-has_lints=
-case "$*" in
-    "") ;;
-    --lint) has_lints=yes ;;
-    --quick) is_quick=yes ;;
+tier="${1:-}"
+# The options and the filter of nextest, and the markers of pytest.
+case "$tier" in
+    quick | basic)
+        selection=(--profile basic)
+        filter='all()'
+        markers='(planted or not extended) and not soak and not long'
+        ;;
+    extended)
+        selection=(--profile basic --ignore-default-filter)
+        filter='not default() and not test(/(^|::)(soak|scalable)::/)'
+        markers='extended and not planted and not soak and not long'
+        ;;
     *)
-        echo "usage: $0 [--quick|--lint]" >&2
+        echo "usage: $0 quick|basic|extended" >&2
         exit 2
         ;;
 esac
@@ -28,17 +35,11 @@ command -v "$cargo" > /dev/null || {
 }
 
 target="$(realpath --canonicalize-missing "${CARGO_TARGET_DIR:-target}")"
-logs="$target/test-logs"
+logs="$target/test-logs/$tier"
 rm -rf "$logs"
 mkdir -p "$logs"
 source scripts/phases.sh
 source scripts/runners.sh
-
-# For a run from an empty `target` on two Intel Xeon cores at 2.0 GHz, with the settings of .ci/run.
-[ -n "$is_quick" ] || budgets=(
-    [build]=2000 [text-lints]=50 [install]=90 [rust-lints]=120 [requirements]=10 [simulations]=580 [wheel]=50 [doc-tests]=30
-    [python]=100 [s3]=380 [admin]=100 [harness]=60 [small]=25 [packages]=20 [rust]=980 [timed-rust]=380 [timed-python]=50
-)
 
 # A test that has a requirement carries a marker in its name, and fails if the requirement is missing. This table skips such tests
 # instead: marker, requirement, and a command that succeeds if it is met.
@@ -60,36 +61,29 @@ under_io_uring|io_uring|python3 -c 'import ctypes as c; exit(c.CDLL(None).syscal
 END
 }
 
-# The tests that --quick leaves out.
-slow='bad_input|bench|beyond_memory|chaos|compare|craq|damage_matrix|disks|exhaustive|faults|fill|full_stop|journal_recovery|keys'
-slow+='|last_copy|leaving|migrate::crashes|model|open_loop|pieces|planted|raft|reach|reader_histories|slow_socket|snapshot_holes|star|triton|up|write_threads'
-slow="test(/^($slow)::/) or binary(counts)"
-
 # Runs an installation that not every machine allows. Its failure ends the run only with CI=true.
 optional() { "$@" || [ "${CI:-}" != true ]; }
 
 install() {
     scripts/cargo-tool.sh cargo-nextest || return
     "$cargo" fetch --locked --quiet --target "$(rustc --print host-tuple)" || return
-    [ -z "$is_quick" ] || return 0
+    [ "$tier" != quick ] || return 0
+    optional scripts/python.sh install || return
+    [ "$tier" = extended ] || return 0
     local program
-    for program in redis-server python3 valgrind strace ip mkfs.ext4 curl openssl chromium-headless-shell; do
+    for program in redis-server valgrind strace ip mkfs.ext4 curl openssl chromium-headless-shell; do
         optional scripts/need.sh "$program" || return
     done
-    # Only a machine for CI gets systemd for the sake of one check.
-    [ "${CI:-}" != true ] || scripts/need.sh systemd-analyze || return
-    optional scripts/python.sh install || return
     optional scripts/unpack.sh "$target/prometheus" prometheus promtool || return
     optional scripts/triton.sh "$target/triton"
 }
 
 # Prints the skips, and writes the filter of the tests that can run.
 probe() {
-    local marker requirement command tests filter="not ($long)"
-    [ -z "$is_quick" ] || filter+=" and not ($slow)"
+    local marker requirement command tests
     while IFS='|' read -r marker requirement command; do
         eval "$command" < /dev/null > /dev/null 2>&1 && continue
-        tests="$(cargo-nextest nextest list "${targets[@]}" --cargo-quiet --message-format oneline \
+        tests="$(cargo-nextest nextest list "${targets[@]}" "${selection[@]}" --cargo-quiet --message-format oneline \
             --filterset "$filter and test($marker)" < /dev/null)" || return
         [ -z "$tests" ] || echo "SKIPPED [$(wc -l <<< "$tests")] needs $requirement"
         filter+=" and not test($marker)"
@@ -97,23 +91,26 @@ probe() {
     echo "$filter" > "$logs/filter"
 }
 
-# rust_tests NAME FILTER [OPTION...]
-rust_tests() { allowing_reruns nextest "$1" "$(cat "$logs/filter") and ($2)" "${@:3}"; }
+# rust_tests NAME FILTER
+rust_tests() { allowing_reruns nextest "$1" "$(cat "$logs/filter") and ($2)" "${selection[@]}" --no-tests warn; }
 
+# `make soak` runs these in full.
 small_tests() (
-    export "${small_sizes[@]}"
-    allowing_reruns nextest small "$scalable"
+    export LOOM_MAX_PREEMPTIONS=4 STAR_TEST_OPERATIONS=1 SEEDS=0..2
+    allowing_reruns nextest small 'test(::scalable::)' --profile soak
 )
 
 # The Python suites, by the names of their phases.
-declare -A suites=([python]=star/python/tests [s3]=star/s3/tests [admin]=star/cli/tests/admin [harness]=lab/test_support/tests)
+declare -A suites=([python]=star/python/tests [s3]=star/s3/tests [admin]=star/cli/tests/admin)
+[ "$tier" != extended ] || suites[harness]=lab/test_support/tests
 
-python_tests() { allowing_reruns pytest "$1" -m "not soak and not long and not timed" "$PWD/${suites[$1]}"; }
+python_tests() { allowing_reruns pytest "$1" -m "$markers and not timed" "$PWD/${suites[$1]}"; }
 
 timed_python_tests() {
     local name failed=0
     for name in python s3 admin; do
-        allowing_reruns pytest "timed-$name" -m "timed and not soak and not long" "$PWD/${suites[$name]}" || failed=1
+        # Code 5 means that the suite has no such test in this tier.
+        allowing_reruns pytest "timed-$name" -m "$markers and timed" "$PWD/${suites[$name]}" || [ $? -eq 5 ] || failed=1
     done
     return "$failed"
 }
@@ -149,49 +146,41 @@ fail() {
     exit 1
 }
 
-if [ -n "$has_lints" ]; then
-    # The build runs Clippy and rustdoc too. Every later run of Cargo needs the same wrapper to reuse it.
-    export RUSTC_WORKSPACE_WRAPPER="$PWD/scripts/rustc-with-lints.sh"
-    start_phase build build_tests --examples
-    run_phase text-lints scripts/lint.sh text || fail "the format or a lint has failed (see above)"
-else
-    start_phase build build_tests
-fi
-RUSTC_WORKSPACE_WRAPPER='' run_phase install install || fail "cannot install what the tests need (see above)"
+start_phase build build_tests
+run_phase install install || fail "cannot install what the tests need (see above)"
 # In the background, because bash delays its signal handlers until a foreground command has ended.
 tail --lines +1 --follow --pid "${background[build]}" "$logs/build.log" | grep --line-buffered -v '^ *Executable' &
 wait $! || true
-await_phase build || fail "the tests do not compile${has_lints:+, or Clippy or rustdoc has warnings} (see above)"
+await_phase build || fail "the tests do not compile (see above)"
 run_phase requirements probe || fail "cannot list the tests (see above)"
 if [ "${CI:-}" = true ] && grep -q ^SKIPPED "$logs/requirements.log"; then
     report || exit
 fi
 
-[ -z "$has_lints" ] || start_phase rust-lints scripts/lint.sh built
 # Tests of real servers wait much of the time. Those that only compute get the CPU time that they leave.
-start_phase simulations at_idle_priority rust_tests simulations "$computing" --profile idle
+start_phase simulations at_idle_priority rust_tests simulations 'group(computing)'
 has_python=
-if [ -z "$is_quick" ]; then
+if [ "$tier" != quick ]; then
     run_phase wheel python_step prepare "$target/debug/star" || true
     if ! grep -q ^SKIPPED "$logs/wheel.log" && grep -q '^0 ' "$logs/wheel.result"; then
         has_python=yes
-        for name in python s3 admin harness; do
+        for name in "${!suites[@]}"; do
             start_phase "$name" python_tests "$name"
         done
     fi
+fi
+if [ "$tier" = extended ]; then
     run_phase doc-tests "$cargo" test --workspace --doc --no-fail-fast --quiet || true
     start_phase small small_tests
     start_phase packages packaging/tests/quick.sh "$target/debug/star"
 fi
-run_phase rust rust_tests rust "not ($computing) and not group(timed)" || true
-await_phases "${!suites[@]}" small packages rust-lints
+run_phase rust rust_tests rust 'not group(computing) and not group(timed)' || true
+await_phases "${!suites[@]}" small packages
 
 # These depend on time, so only work at idle priority runs beside them.
-run_phase timed-rust rust_tests timed-rust "group(timed)" || true
+run_phase timed-rust rust_tests timed-rust 'group(timed)' || true
 [ -z "$has_python" ] || run_phase timed-python timed_python_tests || true
 await_phases simulations
 
 [ ! -s "$logs/reruns" ] || run_phase reruns rerun || true
-[ ! -e "$TEST_STAR_TIMES" ] || sort --reverse --numeric-sort --output "$TEST_STAR_TIMES" "$TEST_STAR_TIMES"
-echo "== the CPU time and the elapsed time of each test are in $TEST_STAR_TIMES"
 report

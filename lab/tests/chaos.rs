@@ -42,30 +42,9 @@ fn nothing_is_lost_with_the_embedded_control_plane() {
 }
 
 #[test]
-fn nothing_is_lost_across_distant_sites_in_network_namespaces() {
-    let report = chaos(&["--failures", "2", "--servers", "3", "--faults", "kill,link", "--round-trips", "20,110,250"]);
-    assert!(had(&report, "kill -9") > 0 && had(&report, "link cut") > 0, "{report:#}");
-}
-
-#[test]
 fn round_trips_need_a_value_for_each_pair_of_servers() {
     let run = Place::new(1).with_default_lease().run(&["chaos", "--round-trips", "20,110,250"]).expect(2);
     assert!(run.stderr.contains("5 servers need 10"), "{run:?}");
-}
-
-#[test]
-fn nothing_is_lost_when_all_servers_are_killed() {
-    let report =
-        chaos(&["--failures", "4", "--servers", "5", "--faults", "all,staggered,paused,restart", "--memory-only"]);
-    for kind in ["all servers", "one by one", "SIGSTOP of some", "before it has joined"] {
-        assert!(had(&report, kind) > 0, "{kind}: {report:#}");
-    }
-}
-
-#[test]
-fn nothing_is_lost_when_all_servers_are_killed_again_as_they_register() {
-    let report = chaos(&["--failures", "3", "--servers", "5", "--faults", "again", "--seed", "7"]);
-    assert!(had(&report, "as they register") > 0, "{report:#}");
 }
 
 #[test]
@@ -76,12 +55,6 @@ fn nothing_is_lost_while_a_server_has_no_time() {
     let busy = &report["busy"];
     assert!(had(&report, "saturated") > 0 && busy["requests"].as_u64() > Some(0), "{report:#}");
     assert!(busy["epochs"].as_u64() >= busy["taken_out"].as_u64().map(|members| members.min(1)), "{report:#}");
-}
-
-#[test]
-fn nothing_is_lost_while_most_values_are_only_on_disk() {
-    let report = chaos(&["--failures", "4", "--servers", "3", "--little-memory", "--faults", "kill,stop,all,rolling"]);
-    assert!(had(&report, "kill -9") > 0, "{report:#}");
 }
 
 #[test]
@@ -96,24 +69,6 @@ fn nothing_is_lost_on_redis() {
     let report = chaos(&["--failures", "3", "--servers", "4", "--control", "redis", "--faults", "kill,control,stop"]);
     for kind in ["kill -9", "control plane away"] {
         assert!(had(&report, kind) > 0, "{kind}: {report:#}");
-    }
-}
-
-#[test]
-fn nothing_is_lost_with_two_write_threads_in_each_process() {
-    // Each thread has a half of the store, which must hold a value of the greatest length.
-    let two = ["--set", "server.writers=2", "--set", "limits.value_bytes_max=\"4 MiB\""];
-    let report = chaos(&[&["--failures", "3", "--servers", "3", "--faults", "kill,link,all"], &two[..]].concat());
-    for kind in ["kill -9: a server", "link cut", "kill -9: all servers"] {
-        assert!(had(&report, kind) > 0, "{kind}: {report:#}");
-    }
-}
-
-#[test]
-fn nothing_is_lost_when_voters_lose_their_disks_and_members_change() {
-    let report = chaos(&["--failures", "4", "--servers", "5", "--faults", "wipe,replace,resize,all"]);
-    for kind in ["lost disk", "replaced", "shrunk and grown", "all servers"] {
-        assert_eq!(had(&report, kind), 1, "{kind}: {report:#}");
     }
 }
 
@@ -148,32 +103,6 @@ fn the_power_fault_names_its_requirements() {
 fn nothing_is_lost_when_power_fails() {
     let report = chaos(&["--failures", "6", "--servers", "5", "--faults", "power"]);
     assert!(report["power_failures"].as_u64() >= Some(6), "{report:#}");
-}
-
-#[test]
-fn nothing_is_lost_on_redis_when_power_fails() {
-    let report = chaos(&["--failures", "6", "--servers", "3", "--faults", "power", "--control", "redis"]);
-    assert!(report["power_failures"].as_u64() >= Some(6), "{report:#}");
-}
-
-/// Shows that the tests above find a server that acknowledges before its disk has the write.
-#[test]
-fn writes_are_lost_on_redis_without_syncs_when_power_fails() {
-    let place = Place::new(1).with_default_lease();
-    let library = place.path().join("no_sync.so");
-    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/no_sync.c");
-    let built = Command::new("cc").args(["-shared", "-fPIC", "-o"]).args([&library, &source]).status();
-    assert!(built.expect("a compiler").success());
-    let library = library.to_str().expect("a path in UTF-8");
-    let args = ["--failures", "3", "--servers", "3", "--faults", "power", "--control", "redis", "--preload", library];
-    let mut command = star(place.path(), &[&["chaos", "--json"], &args[..]].concat());
-    // The logs of a run that failed stay there.
-    let run = Run::of(&command.env("TMPDIR", place.path()).output().expect("the program runs"));
-    let report = run.expect(1).json();
-    // Where a whole journal is gone, the servers notice it themselves: its stars stay without members.
-    let is_refused = report["surprises"][0].as_str().is_some_and(|first| first.contains("members , joining"));
-    assert!(report["power_failures"].as_u64() > Some(0), "{report:#}");
-    assert!(report["lost_to_power"].as_u64() > Some(0) || is_refused, "{report:#}");
 }
 
 #[test]
@@ -213,4 +142,82 @@ fn leaves_nothing_after_ctrl_c(args: &[&str]) -> PathBuf {
     let none: Vec<PathBuf> = Vec::new();
     assert_eq!(std::fs::read_dir(place.path().join("tmp")).expect("a directory").count(), none.len());
     place.path().to_path_buf()
+}
+
+mod soak {
+    use super::*;
+
+    #[test]
+    fn nothing_is_lost_across_distant_sites_in_network_namespaces() {
+        let report =
+            chaos(&["--failures", "2", "--servers", "3", "--faults", "kill,link", "--round-trips", "20,110,250"]);
+        assert!(had(&report, "kill -9") > 0 && had(&report, "link cut") > 0, "{report:#}");
+    }
+
+    #[test]
+    fn nothing_is_lost_on_redis_when_power_fails() {
+        let report = chaos(&["--failures", "6", "--servers", "3", "--faults", "power", "--control", "redis"]);
+        assert!(report["power_failures"].as_u64() >= Some(6), "{report:#}");
+    }
+
+    #[test]
+    fn nothing_is_lost_when_all_servers_are_killed() {
+        let report =
+            chaos(&["--failures", "4", "--servers", "5", "--faults", "all,staggered,paused,restart", "--memory-only"]);
+        for kind in ["all servers", "one by one", "SIGSTOP of some", "before it has joined"] {
+            assert!(had(&report, kind) > 0, "{kind}: {report:#}");
+        }
+    }
+
+    #[test]
+    fn nothing_is_lost_when_all_servers_are_killed_again_as_they_register() {
+        let report = chaos(&["--failures", "3", "--servers", "5", "--faults", "again", "--seed", "7"]);
+        assert!(had(&report, "as they register") > 0, "{report:#}");
+    }
+
+    #[test]
+    fn nothing_is_lost_when_voters_lose_their_disks_and_members_change() {
+        let report = chaos(&["--failures", "4", "--servers", "5", "--faults", "wipe,replace,resize,all"]);
+        for kind in ["lost disk", "replaced", "shrunk and grown", "all servers"] {
+            assert_eq!(had(&report, kind), 1, "{kind}: {report:#}");
+        }
+    }
+
+    #[test]
+    fn nothing_is_lost_while_most_values_are_only_on_disk() {
+        let report =
+            chaos(&["--failures", "4", "--servers", "3", "--little-memory", "--faults", "kill,stop,all,rolling"]);
+        assert!(had(&report, "kill -9") > 0, "{report:#}");
+    }
+
+    #[test]
+    fn nothing_is_lost_with_two_write_threads_in_each_process() {
+        // Each thread has a half of the store, which must hold a value of the greatest length.
+        let two = ["--set", "server.writers=2", "--set", "limits.value_bytes_max=\"4 MiB\""];
+        let report = chaos(&[&["--failures", "3", "--servers", "3", "--faults", "kill,link,all"], &two[..]].concat());
+        for kind in ["kill -9: a server", "link cut", "kill -9: all servers"] {
+            assert!(had(&report, kind) > 0, "{kind}: {report:#}");
+        }
+    }
+
+    /// Shows that the tests above find a server that acknowledges before its disk has the write.
+    #[test]
+    fn writes_are_lost_on_redis_without_syncs_when_power_fails() {
+        let place = Place::new(1).with_default_lease();
+        let library = place.path().join("no_sync.so");
+        let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/no_sync.c");
+        let built = Command::new("cc").args(["-shared", "-fPIC", "-o"]).args([&library, &source]).status();
+        assert!(built.expect("a compiler").success());
+        let library = library.to_str().expect("a path in UTF-8");
+        let args =
+            ["--failures", "3", "--servers", "3", "--faults", "power", "--control", "redis", "--preload", library];
+        let mut command = star(place.path(), &[&["chaos", "--json"], &args[..]].concat());
+        // The logs of a run that failed stay there.
+        let run = Run::of(&command.env("TMPDIR", place.path()).output().expect("the program runs"));
+        let report = run.expect(1).json();
+        // Where a whole journal is gone, the servers notice it themselves: its stars stay without members.
+        let is_refused = report["surprises"][0].as_str().is_some_and(|first| first.contains("members , joining"));
+        assert!(report["power_failures"].as_u64() > Some(0), "{report:#}");
+        assert!(report["lost_to_power"].as_u64() > Some(0) || is_refused, "{report:#}");
+    }
 }

@@ -22,11 +22,6 @@ fn assert_found(bug: &str, args: &[&str], kind: &str, text: &str) {
 }
 
 #[test]
-fn the_status_is_true_with_a_slow_server_and_with_full_memory() {
-    assert_true_with(&["slow", "memory"]);
-}
-
-#[test]
 fn the_status_is_true_with_full_memory() {
     assert_true_with(&["memory"]);
 }
@@ -40,11 +35,6 @@ fn writes_recover_when_large_packets_are_dropped_in_network_namespaces() {
     assert_eq!(report["had_to_recover"], true, "{report:#}");
 }
 
-#[test]
-fn writes_that_never_recover_are_found_in_network_namespaces() {
-    assert_found("late-peers-unreported", &["size-link"], "writes_not_recovered", "a write to star");
-}
-
 fn assert_true_with(names: &[&str]) {
     let report = run(&[&names.join(",")], None);
     let faults = report["faults"].as_array().expect("faults");
@@ -55,25 +45,8 @@ fn assert_true_with(names: &[&str]) {
 }
 
 #[test]
-fn a_status_that_ignores_gateways_is_found() {
-    assert_found("status-ignores-gateways", &["gateway"], "missed_trouble", "at gateway");
-}
-
-#[test]
-fn a_status_that_ignores_slow_servers_is_found() {
-    // Without a demotion no copy is missing, so only the latency shows the trouble.
-    let args = ["slow", "--set", "replication.demote_slow_servers=false"];
-    assert_found("status-ignores-slow-servers", &args, "missed_trouble", "All is well");
-}
-
-#[test]
 fn a_status_that_ignores_full_stores_is_found() {
     assert_found("status-ignores-full-stores", &["memory"], "missed_trouble", "All is well");
-}
-
-#[test]
-fn a_status_that_keeps_reporting_full_stores_is_found() {
-    assert_found("status-keeps-full-stores", &["memory"], "not_well_after_repair", "memory");
 }
 
 #[test]
@@ -83,5 +56,36 @@ fn the_status_mode_refuses_the_flags_of_other_modes() {
     for (args, text) in [(["size", "--control", "redis"], "Redis"), (["thin,memory", "--servers", "3"], "too much")] {
         let refused = Place::new(1).run(&[&["chaos", "--status"][..], &args[..]].concat()).expect(2);
         assert!(refused.stderr.contains(text), "{refused:#?}");
+    }
+}
+
+mod soak {
+    use super::*;
+
+    #[test]
+    fn a_status_that_ignores_gateways_is_found() {
+        assert_found("status-ignores-gateways", &["gateway"], "missed_trouble", "at gateway");
+    }
+
+    #[test]
+    fn a_status_that_ignores_slow_servers_is_found() {
+        // Without a demotion no copy is missing, so only the latency shows the trouble.
+        let args = ["slow", "--set", "replication.demote_slow_servers=false"];
+        assert_found("status-ignores-slow-servers", &args, "missed_trouble", "All is well");
+    }
+
+    #[test]
+    fn a_status_that_keeps_reporting_full_stores_is_found() {
+        assert_found("status-keeps-full-stores", &["memory"], "not_well_after_repair", "memory");
+    }
+
+    #[test]
+    fn the_status_is_true_with_a_slow_server_and_with_full_memory() {
+        assert_true_with(&["slow", "memory"]);
+    }
+
+    #[test]
+    fn writes_that_never_recover_are_found_in_network_namespaces() {
+        assert_found("late-peers-unreported", &["size-link"], "writes_not_recovered", "a write to star");
     }
 }

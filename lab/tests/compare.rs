@@ -47,42 +47,6 @@ fn star_stands_beside_others_on_redis_too_and_nothing_is_left() {
 }
 
 #[test]
-fn craq_runs_in_each_distinct_layout_and_messages_between_servers_are_counted() {
-    let place = Place::new(1).with_default_lease();
-    let rows = ["--rows", "SET, 1 client", "--rows", "GET, 64", "--rows", "50 % GET, 64 clients, Zipf"];
-    let run = compare(&place, &[&rows[..], &["--systems", "star,craq"]].concat());
-    let cells = run.json();
-    let cells = cells.as_array().expect("cells");
-    let layouts: Vec<&str> = cells.iter().map(|cell| cell["layout"].as_str().unwrap_or("star")).collect();
-    let expected: [&[&str]; 3] =
-        [&["star", "single", "tail"], &["star", "single"], &["star", "single", "nearest", "tail"]];
-    assert_eq!(layouts, expected.concat());
-    let further_placements = cells.iter().filter_map(|cell| cell["other_placements"].as_array()).flatten();
-    let cells: Vec<_> = cells.iter().chain(further_placements).collect();
-    let placements: Vec<&str> = cells.iter().filter_map(|cell| cell["placement"].as_str()).collect();
-    assert_eq!(
-        placements,
-        ["leader", "nearest", "leader", "nearest", "nearest", "hub"],
-        "the first of each row, and then the others"
-    );
-    let counts_calls = !run.stderr.contains("system calls are not counted");
-    for cell in cells {
-        let counts = &cell["counts"][0];
-        assert_eq!(cell["reports"][0]["errors"], 0, "{cell}");
-        assert_eq!(counts["system_calls_per_op"].as_f64() > Some(0.0), counts_calls, "{cell}");
-        let messages = counts["server_messages_per_op"].as_f64().expect("a count");
-        if cell["row"] == "SET, 1 client" {
-            assert!(messages >= 2.0, "the value goes to two other servers: {cell}");
-        } else if cell["row"] == "GET, 64 clients" {
-            assert!(messages < 1.0, "a client's request and its response do not count: {cell}");
-        }
-    }
-    let table = report(&place, "table.md");
-    assert!(table.contains(" calls, nearest") && table.contains(" calls, single"), "{table}");
-    assert!(table.contains("(one round), nearest / single"), "{table}");
-}
-
-#[test]
 fn a_system_that_fails_to_start_ends_the_command_with_its_cause_after_the_results() {
     let place = Place::new(1).with_default_lease();
     let broken = place.path().join("redis-server");
@@ -130,53 +94,6 @@ fn a_system_that_cannot_sync_is_named() {
     assert!(run.stderr.contains("craq syncs nothing") && !run.stderr.contains("star syncs nothing"), "{run:#?}");
 }
 
-#[test]
-fn reads_at_one_server_have_rows_of_their_own_on_redis_too() {
-    let place = Place::new(1).with_default_lease();
-    let run = compare(&place, &["--rows", "GET at one server", "--systems", "star,craq,raft,redis"]);
-    let cells = run.json();
-    let cells = cells.as_array().expect("cells");
-    assert_eq!(cells.len(), 8, "two rows of four systems: {run:#?}");
-    for cell in cells {
-        let report = &cell["reports"][0];
-        assert_eq!((&report["errors"], &report["servers"]), (&0.into(), &3.into()), "{cell}");
-        assert!(report["read"]["ops"].as_u64() > Some(0), "{cell}");
-    }
-    let (table, plot) = (report(&place, "table.md"), report(&place, "throughput.svg"));
-    for row in ["GET at one server, 64 clients", "GET at one server, 256 in flight on 16 connections"] {
-        assert!(table.contains(&format!("| {row} |")) && plot.contains(row), "{row}: {table}");
-    }
-}
-
-#[test]
-fn systems_with_tls_stand_beside_those_without_on_redis_too() {
-    let place = Place::new(1).with_default_lease();
-    let rows = ["--rows", "SET, 256", "--rows", "GET of 64 KiB"];
-    let cells = compare(&place, &[&rows[..], &["--systems", "star-tls,star,redis-tls"]].concat()).json();
-    let cells = cells.as_array().expect("cells");
-    assert_eq!(cells.len(), 6, "two rows of three systems: {cells:?}");
-    for cell in cells {
-        let report = &cell["reports"][0];
-        assert_eq!((&report["errors"], &report["tls"]), (&0.into(), &(cell["system"] != "star").into()), "{cell}");
-        assert!(report["cpu_us_per_op"].as_f64() > Some(0.0), "{cell}");
-    }
-    let left = place.left_behind();
-    assert!(left.iter().all(|path| path.starts_with(place.path().join("report"))), "{left:?}");
-}
-
-#[test]
-fn writes_to_disk_have_a_row_where_a_system_has_a_disk_on_redis_too() {
-    let place = Place::new(1).with_default_lease();
-    let cells = compare(&place, &["--rows", "SET to disk", "--systems", "star,craq,redis"]).json();
-    let cells = cells.as_array().expect("cells");
-    assert_eq!(cells.len(), 2, "CRAQ has no disk: {cells:?}");
-    for cell in cells {
-        let report = &cell["reports"][0];
-        assert!(report["errors"] == 0 && report["write"]["ops"].as_u64() > Some(0), "{cell}");
-    }
-    assert_eq!(cells[0]["system"], "star", "{cells:?}");
-}
-
 /// Measures 16 KiB writes on Star and on CRAQ in network namespaces, and returns each run's writes per second.
 fn rate_limited_writes(limit: &str) -> Vec<f64> {
     let place = Place::new(1).with_default_lease();
@@ -206,23 +123,6 @@ fn rate_limited_writes(limit: &str) -> Vec<f64> {
 const ONE_LINK: f64 = 200e6 / 8.0 / 16_384.0 + 128.0;
 
 // A slow machine only lowers the throughput, so these tests check upper bounds, which an unlimited network exceeds.
-#[test]
-fn link_rates_bound_the_throughput_in_network_namespaces() {
-    let writes = rate_limited_writes("--link-rate");
-    // A value crosses two of the six links. A single chain uses the same two for every value.
-    for (writes, links) in writes.iter().zip([3.0, 1.0, 3.0]) {
-        assert!(*writes > 0.0 && *writes < 1.2 * links * ONE_LINK, "{writes} writes a second");
-    }
-}
-
-#[test]
-fn interface_rates_bound_the_throughput_in_network_namespaces() {
-    // Every server receives every value.
-    for writes in rate_limited_writes("--interface-rate") {
-        assert!(writes > 0.0 && writes < 1.2 * ONE_LINK, "{writes} writes a second");
-    }
-}
-
 #[test]
 fn each_cluster_size_removes_its_network_in_network_namespaces() {
     let place = Place::new(1).with_default_lease();
@@ -260,20 +160,6 @@ fn a_delay_below_a_millisecond_is_applied_and_its_cost_reported_in_network_names
 }
 
 // A slow machine only adds to a latency.
-#[test]
-fn a_lone_write_takes_the_delays_of_its_protocol_in_network_namespaces() {
-    let place = Place::new(1).with_default_lease();
-    if !can_delay_links(&place) {
-        return;
-    }
-    let load = ["--rows", "SET, 1 client", "--servers", "3", "--systems", "star,craq", "--craq-layouts", "single,tail"];
-    let cells = compare(&place, &[&load[..], &["--apart", "--link-delay", "2ms"]].concat()).json();
-    for (system, delays) in [(0, 2.0), (1, 4.0), (2, 3.0)] {
-        let write = &cells[system]["reports"][0]["write"];
-        assert!(write["p50_us"].as_f64() > Some(delays * 2000.0), "{write}");
-    }
-}
-
 // The delay is virtual, and long beside a turn's CPU time. So the speed of the machine hardly matters.
 #[test]
 fn in_virtual_time_a_lone_write_takes_the_delays_of_its_protocol() {
@@ -325,28 +211,6 @@ fn apart_names_what_it_needs() {
 }
 
 #[test]
-fn numbers_of_servers_shares_of_writes_and_fixed_rates_are_drawn() {
-    let place = Place::new(1).with_default_lease();
-    let cells = compare(&place, &["--systems", "star", "--servers", "3,1"]).json();
-    let servers: Vec<_> = cells.as_array().expect("cells").iter().map(|cell| cell["servers"].clone()).collect();
-    assert_eq!((&servers[0], servers.last()), (&1.into(), Some(&3.into())), "in order: {servers:?}");
-    let at_a_rate = |cell: &&serde_json::Value| cell["row"] == "SET, 2,000 a second";
-    let rated = cells.as_array().expect("cells").iter().find(at_a_rate).expect("a row at a fixed rate");
-    assert_eq!(rated["reports"][0]["open_loop"]["wanted_per_s"], 2000.0, "{rated}");
-    for (plot, says) in [
-        ("by_servers.svg", "GET, 256 in flight on 16 connections"),
-        ("by_write_share.svg", "writes (%)"),
-        ("by_percentile.svg", "percentile"),
-        ("throughput_1.svg", "operations per second, 1 server"),
-        ("throughput_3.svg", "operations per second, 3 servers"),
-    ] {
-        let svg = report(&place, plot);
-        assert!(svg.contains(says) && svg.contains("<poly") | svg.contains("<rect"), "{plot}: {svg}");
-    }
-    assert!(report(&place, "by_servers.svg").contains("<polyline"), "a line");
-}
-
-#[test]
 fn what_was_measured_by_then_is_kept_when_it_is_interrupted() {
     let place = Place::new(1).with_default_lease();
     let report = place.path().join("report/table.md");
@@ -380,4 +244,145 @@ fn what_is_not_there_is_left_out_and_what_makes_no_sense_is_refused() {
         .expect("the program runs");
     let nowhere = Run::of(&nowhere).expect(0);
     assert!(nowhere.stderr.contains("skipping nats: cannot start nats-server"), "{nowhere:#?}");
+}
+
+mod soak {
+    use super::*;
+
+    #[test]
+    fn a_lone_write_takes_the_delays_of_its_protocol_in_network_namespaces() {
+        let place = Place::new(1).with_default_lease();
+        if !can_delay_links(&place) {
+            return;
+        }
+        let load =
+            ["--rows", "SET, 1 client", "--servers", "3", "--systems", "star,craq", "--craq-layouts", "single,tail"];
+        let cells = compare(&place, &[&load[..], &["--apart", "--link-delay", "2ms"]].concat()).json();
+        for (system, delays) in [(0, 2.0), (1, 4.0), (2, 3.0)] {
+            let write = &cells[system]["reports"][0]["write"];
+            assert!(write["p50_us"].as_f64() > Some(delays * 2000.0), "{write}");
+        }
+    }
+
+    #[test]
+    fn craq_runs_in_each_distinct_layout_and_messages_between_servers_are_counted() {
+        let place = Place::new(1).with_default_lease();
+        let rows = ["--rows", "SET, 1 client", "--rows", "GET, 64", "--rows", "50 % GET, 64 clients, Zipf"];
+        let run = compare(&place, &[&rows[..], &["--systems", "star,craq"]].concat());
+        let cells = run.json();
+        let cells = cells.as_array().expect("cells");
+        let layouts: Vec<&str> = cells.iter().map(|cell| cell["layout"].as_str().unwrap_or("star")).collect();
+        let expected: [&[&str]; 3] =
+            [&["star", "single", "tail"], &["star", "single"], &["star", "single", "nearest", "tail"]];
+        assert_eq!(layouts, expected.concat());
+        let further_placements = cells.iter().filter_map(|cell| cell["other_placements"].as_array()).flatten();
+        let cells: Vec<_> = cells.iter().chain(further_placements).collect();
+        let placements: Vec<&str> = cells.iter().filter_map(|cell| cell["placement"].as_str()).collect();
+        assert_eq!(
+            placements,
+            ["leader", "nearest", "leader", "nearest", "nearest", "hub"],
+            "the first of each row, and then the others"
+        );
+        let counts_calls = !run.stderr.contains("system calls are not counted");
+        for cell in cells {
+            let counts = &cell["counts"][0];
+            assert_eq!(cell["reports"][0]["errors"], 0, "{cell}");
+            assert_eq!(counts["system_calls_per_op"].as_f64() > Some(0.0), counts_calls, "{cell}");
+            let messages = counts["server_messages_per_op"].as_f64().expect("a count");
+            if cell["row"] == "SET, 1 client" {
+                assert!(messages >= 2.0, "the value goes to two other servers: {cell}");
+            } else if cell["row"] == "GET, 64 clients" {
+                assert!(messages < 1.0, "a client's request and its response do not count: {cell}");
+            }
+        }
+        let table = report(&place, "table.md");
+        assert!(table.contains(" calls, nearest") && table.contains(" calls, single"), "{table}");
+        assert!(table.contains("(one round), nearest / single"), "{table}");
+    }
+
+    #[test]
+    fn interface_rates_bound_the_throughput_in_network_namespaces() {
+        // Every server receives every value.
+        for writes in rate_limited_writes("--interface-rate") {
+            assert!(writes > 0.0 && writes < 1.2 * ONE_LINK, "{writes} writes a second");
+        }
+    }
+
+    #[test]
+    fn link_rates_bound_the_throughput_in_network_namespaces() {
+        let writes = rate_limited_writes("--link-rate");
+        // A value crosses two of the six links. A single chain uses the same two for every value.
+        for (writes, links) in writes.iter().zip([3.0, 1.0, 3.0]) {
+            assert!(*writes > 0.0 && *writes < 1.2 * links * ONE_LINK, "{writes} writes a second");
+        }
+    }
+
+    #[test]
+    fn numbers_of_servers_shares_of_writes_and_fixed_rates_are_drawn() {
+        let place = Place::new(1).with_default_lease();
+        let cells = compare(&place, &["--systems", "star", "--servers", "3,1"]).json();
+        let servers: Vec<_> = cells.as_array().expect("cells").iter().map(|cell| cell["servers"].clone()).collect();
+        assert_eq!((&servers[0], servers.last()), (&1.into(), Some(&3.into())), "in order: {servers:?}");
+        let at_a_rate = |cell: &&serde_json::Value| cell["row"] == "SET, 2,000 a second";
+        let rated = cells.as_array().expect("cells").iter().find(at_a_rate).expect("a row at a fixed rate");
+        assert_eq!(rated["reports"][0]["open_loop"]["wanted_per_s"], 2000.0, "{rated}");
+        for (plot, says) in [
+            ("by_servers.svg", "GET, 256 in flight on 16 connections"),
+            ("by_write_share.svg", "writes (%)"),
+            ("by_percentile.svg", "percentile"),
+            ("throughput_1.svg", "operations per second, 1 server"),
+            ("throughput_3.svg", "operations per second, 3 servers"),
+        ] {
+            let svg = report(&place, plot);
+            assert!(svg.contains(says) && svg.contains("<poly") | svg.contains("<rect"), "{plot}: {svg}");
+        }
+        assert!(report(&place, "by_servers.svg").contains("<polyline"), "a line");
+    }
+
+    #[test]
+    fn reads_at_one_server_have_rows_of_their_own_on_redis_too() {
+        let place = Place::new(1).with_default_lease();
+        let run = compare(&place, &["--rows", "GET at one server", "--systems", "star,craq,raft,redis"]);
+        let cells = run.json();
+        let cells = cells.as_array().expect("cells");
+        assert_eq!(cells.len(), 8, "two rows of four systems: {run:#?}");
+        for cell in cells {
+            let report = &cell["reports"][0];
+            assert_eq!((&report["errors"], &report["servers"]), (&0.into(), &3.into()), "{cell}");
+            assert!(report["read"]["ops"].as_u64() > Some(0), "{cell}");
+        }
+        let (table, plot) = (report(&place, "table.md"), report(&place, "throughput.svg"));
+        for row in ["GET at one server, 64 clients", "GET at one server, 256 in flight on 16 connections"] {
+            assert!(table.contains(&format!("| {row} |")) && plot.contains(row), "{row}: {table}");
+        }
+    }
+
+    #[test]
+    fn systems_with_tls_stand_beside_those_without_on_redis_too() {
+        let place = Place::new(1).with_default_lease();
+        let rows = ["--rows", "SET, 256", "--rows", "GET of 64 KiB"];
+        let cells = compare(&place, &[&rows[..], &["--systems", "star-tls,star,redis-tls"]].concat()).json();
+        let cells = cells.as_array().expect("cells");
+        assert_eq!(cells.len(), 6, "two rows of three systems: {cells:?}");
+        for cell in cells {
+            let report = &cell["reports"][0];
+            assert_eq!((&report["errors"], &report["tls"]), (&0.into(), &(cell["system"] != "star").into()), "{cell}");
+            assert!(report["cpu_us_per_op"].as_f64() > Some(0.0), "{cell}");
+        }
+        let left = place.left_behind();
+        assert!(left.iter().all(|path| path.starts_with(place.path().join("report"))), "{left:?}");
+    }
+
+    #[test]
+    fn writes_to_disk_have_a_row_where_a_system_has_a_disk_on_redis_too() {
+        let place = Place::new(1).with_default_lease();
+        let cells = compare(&place, &["--rows", "SET to disk", "--systems", "star,craq,redis"]).json();
+        let cells = cells.as_array().expect("cells");
+        assert_eq!(cells.len(), 2, "CRAQ has no disk: {cells:?}");
+        for cell in cells {
+            let report = &cell["reports"][0];
+            assert!(report["errors"] == 0 && report["write"]["ops"].as_u64() > Some(0), "{cell}");
+        }
+        assert_eq!(cells[0]["system"], "star", "{cells:?}");
+    }
 }

@@ -17,15 +17,6 @@ fn model((epochs, writes, crashes): (u8, u8, u8), mistake: Option<RecoveryMistak
 }
 
 #[test]
-fn every_recovery_is_safe() {
-    for bounds in BOUNDS {
-        let checker = model(bounds, None).checker().spawn_dfs().join();
-        checker.assert_properties();
-        assert!(checker.unique_state_count() > 10_000, "{}", checker.unique_state_count());
-    }
-}
-
-#[test]
 fn each_mistake_is_found() {
     for mistake in RecoveryMistake::ALL {
         let property = match mistake {
@@ -41,5 +32,18 @@ fn each_mistake_is_found() {
             checker.spawn_dfs().join().discovery(property).is_some()
         };
         assert!(BOUNDS.into_iter().any(is_found), "{mistake:?} does not break {property:?}");
+    }
+}
+
+mod soak {
+    use super::*;
+
+    #[test]
+    fn every_recovery_is_safe() {
+        for bounds in BOUNDS {
+            let checker = model(bounds, None).checker().spawn_dfs().join();
+            checker.assert_properties();
+            assert!(checker.unique_state_count() > 10_000, "{}", checker.unique_state_count());
+        }
     }
 }

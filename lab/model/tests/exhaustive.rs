@@ -10,12 +10,6 @@ fn check(bounds: Bounds, states: usize) {
     assert_eq!(checker.unique_state_count(), states);
 }
 
-/// Remove, join and promote: a server that lost its memory, or only its lease, gets through all steps.
-#[test]
-fn every_state_of_four_epochs_and_a_write_is_safe() {
-    check(Bounds { epochs: 4, writes: 1, crashes: 1, lapses: 1, mistake: None }, 8_310_274);
-}
-
 /// A mistake, the epochs, writes and lapses that it needs to show, and the property that it breaks.
 const STATED: [(Mistake, u8, u8, u8, &str); 12] = [
     (Mistake::RemovedWhileLeased, 2, 1, 0, LEASES),
@@ -54,5 +48,15 @@ fn each_mistake_is_found_and_nothing_without_it() {
 fn every_mistake_is_stated() {
     for mistake in Mistake::ALL {
         assert!(STATED.iter().any(|(stated, ..)| *stated == mistake), "{mistake:?} is not looked for");
+    }
+}
+
+mod soak {
+    use super::*;
+
+    /// Remove, join and promote: a server that lost its memory, or only its lease, gets through all steps.
+    #[test]
+    fn every_state_of_four_epochs_and_a_write_is_safe() {
+        check(Bounds { epochs: 4, writes: 1, crashes: 1, lapses: 1, mistake: None }, 8_310_274);
     }
 }

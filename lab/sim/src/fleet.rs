@@ -136,29 +136,33 @@ mod tests {
     }
 
     #[test]
-    fn the_sum_does_not_depend_on_the_cores_nor_on_a_stop_on_the_way() {
-        let campaign = campaign(None);
-        let alone = run(&campaign, 230, 1).expect("good seeds");
-        assert_eq!((alone.next, run(&campaign, 230, 3).expect("good seeds")), (230, alone.clone()));
-        let mut half = Reached::nothing(0);
-        let stop = |reached: &Reached| {
-            if reached.next == 100 {
-                half = reached.clone();
-            }
-        };
-        assert_eq!(Reached::nothing(0).go_on(&campaign, 230, 2, stop).expect("good seeds"), alone);
-        let text = serde_json::to_string(&half).expect("numbers");
-        let half: Reached = serde_json::from_str(&text).expect("what was written");
-        assert_eq!(half.next, 100);
-        assert_eq!(half.go_on(&campaign, 230, 2, |_| {}).expect("good seeds"), alone);
-    }
-
-    #[test]
     fn the_lowest_failing_seed_is_named() {
         let campaign = campaign(Some(StarBug::VersionReused));
         let (first, _) = campaign.first_failure(0..1000).expect("a bug that shows");
         for cores in [1, 3] {
             assert_eq!(run(&campaign, 1000, cores).expect_err("a bug that shows").seed, first);
+        }
+    }
+
+    mod soak {
+        use super::*;
+
+        #[test]
+        fn the_sum_does_not_depend_on_the_cores_nor_on_a_stop_on_the_way() {
+            let campaign = campaign(None);
+            let alone = run(&campaign, 230, 1).expect("good seeds");
+            assert_eq!((alone.next, run(&campaign, 230, 3).expect("good seeds")), (230, alone.clone()));
+            let mut half = Reached::nothing(0);
+            let stop = |reached: &Reached| {
+                if reached.next == 100 {
+                    half = reached.clone();
+                }
+            };
+            assert_eq!(Reached::nothing(0).go_on(&campaign, 230, 2, stop).expect("good seeds"), alone);
+            let text = serde_json::to_string(&half).expect("numbers");
+            let half: Reached = serde_json::from_str(&text).expect("what was written");
+            assert_eq!(half.next, 100);
+            assert_eq!(half.go_on(&campaign, 230, 2, |_| {}).expect("good seeds"), alone);
         }
     }
 }

@@ -40,21 +40,9 @@ fn run_all(campaign: Campaign, seeds: Range<u64>) -> Summary {
 }
 
 #[test]
-fn links_break_and_servers_pause() {
-    let total = run_all(Campaign::default(), 0..200);
-    assert!(total.faults > 600 && total.lost > 3_000 && total.operations > 25_000, "{total:?}");
-}
-
-#[test]
 fn heads_change_while_chains_work() {
     let total = run_all(Campaign { mode: Mode::Turnover, ..Campaign::default() }, 0..200);
     assert!(total.faults > 400 && total.views > 300, "{total:?}");
-}
-
-#[test]
-fn nodes_of_the_chain_are_lost_and_come_back_at_its_tail() {
-    let total = run_all(Campaign { mode: Mode::Churn, ..Campaign::default() }, 0..250);
-    assert!(total.faults > 600 && total.views > 2_000, "{total:?}");
 }
 
 #[test]
@@ -111,5 +99,21 @@ fn each_planted_bug_is_found_by_its_check() {
 fn every_bug_is_stated() {
     for bug in Bug::ALL {
         assert!(bug == TOO_RARE || STATED.iter().any(|(stated, ..)| *stated == bug), "{bug:?} has no check");
+    }
+}
+
+mod soak {
+    use super::*;
+
+    #[test]
+    fn links_break_and_servers_pause() {
+        let total = run_all(Campaign::default(), 0..200);
+        assert!(total.faults > 600 && total.lost > 3_000 && total.operations > 25_000, "{total:?}");
+    }
+
+    #[test]
+    fn nodes_of_the_chain_are_lost_and_come_back_at_its_tail() {
+        let total = run_all(Campaign { mode: Mode::Churn, ..Campaign::default() }, 0..250);
+        assert!(total.faults > 600 && total.views > 2_000, "{total:?}");
     }
 }

@@ -17,17 +17,21 @@ fn run(mode: Mode, journals: bool, soon: bool, seeds: u64) -> Summary {
     total
 }
 
-#[test]
-fn survivors_with_journals_lose_nothing_that_one_of_them_held() {
-    for (mode, soon) in [(Mode::Churn, false), (Mode::Kills, false), (Mode::Kills, true)] {
-        let total = run(mode, true, soon, 100);
-        assert!(total.disasters - total.lossy_disasters > 20 && total.lossy_disasters > 5, "{total:?}");
-        assert!(total.keys > 60 && (soon || total.refused > 10), "{total:?}");
-    }
-}
+mod soak {
+    use super::*;
 
-#[test]
-fn survivors_without_journals_resume_from_their_stores() {
-    let total = run(Mode::Kills, false, false, 150);
-    assert!(total.disasters >= 150 && total.resumed > 150 && total.refused > 10, "{total:?}");
+    #[test]
+    fn survivors_with_journals_lose_nothing_that_one_of_them_held() {
+        for (mode, soon) in [(Mode::Churn, false), (Mode::Kills, false), (Mode::Kills, true)] {
+            let total = run(mode, true, soon, 100);
+            assert!(total.disasters - total.lossy_disasters > 20 && total.lossy_disasters > 5, "{total:?}");
+            assert!(total.keys > 60 && (soon || total.refused > 10), "{total:?}");
+        }
+    }
+
+    #[test]
+    fn survivors_without_journals_resume_from_their_stores() {
+        let total = run(Mode::Kills, false, false, 150);
+        assert!(total.disasters >= 150 && total.resumed > 150 && total.refused > 10, "{total:?}");
+    }
 }

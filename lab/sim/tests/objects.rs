@@ -21,44 +21,48 @@ fn run(like: Campaign, modes: &[Mode], seeds: u64) {
     assert!(no_space > 0 && total.undecided == 0, "{total:?}");
 }
 
-#[test]
-fn objects_are_old_or_new_and_leave_no_chunks_while_servers_fail() {
-    run(Campaign::default(), &[Mode::Turnover, Mode::Churn, Mode::Kills], 40);
-}
+mod soak {
+    use super::*;
 
-#[test]
-fn objects_and_deadlines_survive_power_failures_and_damaged_journals() {
-    run(
-        Campaign { journals: true, damage: true, ..Campaign::default() },
-        &[Mode::Turnover, Mode::Kills, Mode::Loss],
-        60,
-    );
-}
-
-/// Every run with objects checks this property. These have the faults that make views small, or change the servers.
-#[test]
-fn nothing_expires_early_while_a_minority_of_clocks_is_wrong() {
-    let plain = Campaign { objects: true, mode: Mode::Turnover, ..Campaign::default() };
-    let campaigns = [
-        Campaign { witness: true, servers: Some(2), ..plain },
-        Campaign { moves: true, servers: Some(5), ..plain },
-        Campaign { sick: true, mode: Mode::Churn, ..plain },
-        Campaign { disaster: true, journals: true, ..plain },
-        Campaign { late: true, mode: Mode::Kills, ..plain },
-    ];
-    for (campaign, seed) in campaigns.iter().flat_map(|campaign| (0..8).map(move |seed| (campaign, seed))) {
-        if let Err(failure) = campaign.run(seed) {
-            panic!("seed {seed} fails {failure}\nrun it again: {}", campaign.replay(seed));
+    #[test]
+    fn a_server_that_counts_too_few_clocks_is_found_to_expire_early() {
+        for bug in [ObjectBug::OwnClockTrusted, ObjectBug::OnlyMembersClocks] {
+            let plain = Campaign { objects: true, witness: true, mode: Mode::Churn, ..Campaign::default() };
+            let campaign = Campaign { servers: Some(2), bug: Some(Bug::Object(bug)), ..plain };
+            let finds = |seed| campaign.run(seed).is_err_and(|failure| failure.what.contains("nothing expires early"));
+            assert!((0..100).any(finds), "{bug:?} was not found");
         }
     }
-}
 
-#[test]
-fn a_server_that_counts_too_few_clocks_is_found_to_expire_early() {
-    for bug in [ObjectBug::OwnClockTrusted, ObjectBug::OnlyMembersClocks] {
-        let plain = Campaign { objects: true, witness: true, mode: Mode::Churn, ..Campaign::default() };
-        let campaign = Campaign { servers: Some(2), bug: Some(Bug::Object(bug)), ..plain };
-        let finds = |seed| campaign.run(seed).is_err_and(|failure| failure.what.contains("nothing expires early"));
-        assert!((0..100).any(finds), "{bug:?} was not found");
+    /// Every run with objects checks this property. These have the faults that make views small, or change the servers.
+    #[test]
+    fn nothing_expires_early_while_a_minority_of_clocks_is_wrong() {
+        let plain = Campaign { objects: true, mode: Mode::Turnover, ..Campaign::default() };
+        let campaigns = [
+            Campaign { witness: true, servers: Some(2), ..plain },
+            Campaign { moves: true, servers: Some(5), ..plain },
+            Campaign { sick: true, mode: Mode::Churn, ..plain },
+            Campaign { disaster: true, journals: true, ..plain },
+            Campaign { late: true, mode: Mode::Kills, ..plain },
+        ];
+        for (campaign, seed) in campaigns.iter().flat_map(|campaign| (0..8).map(move |seed| (campaign, seed))) {
+            if let Err(failure) = campaign.run(seed) {
+                panic!("seed {seed} fails {failure}\nrun it again: {}", campaign.replay(seed));
+            }
+        }
+    }
+
+    #[test]
+    fn objects_and_deadlines_survive_power_failures_and_damaged_journals() {
+        run(
+            Campaign { journals: true, damage: true, ..Campaign::default() },
+            &[Mode::Turnover, Mode::Kills, Mode::Loss],
+            60,
+        );
+    }
+
+    #[test]
+    fn objects_are_old_or_new_and_leave_no_chunks_while_servers_fail() {
+        run(Campaign::default(), &[Mode::Turnover, Mode::Churn, Mode::Kills], 40);
     }
 }

@@ -255,12 +255,6 @@ fn each_frequent_planted_bug_is_found_by_its_check() {
 }
 
 #[test]
-fn each_rare_planted_bug_is_found_by_its_check() {
-    let rare: Vec<_> = STATED.into_iter().filter(|(.., seeds)| *seeds >= RARE_SEEDS).collect();
-    are_found(&rare, Campaign::default());
-}
-
-#[test]
 fn each_planted_bug_of_journals_is_found_by_its_check() {
     are_found(&WITH_JOURNALS, Campaign { journals: true, ..Campaign::default() });
     are_found(&SYNCED_SOON, Campaign { journals: true, soon: true, ..Campaign::default() });
@@ -343,5 +337,15 @@ fn every_bug_is_stated() {
         .collect();
     for bug in Bug::all() {
         assert!(stated.contains(&bug), "{bug:?} has no check");
+    }
+}
+
+mod soak {
+    use super::*;
+
+    #[test]
+    fn each_rare_planted_bug_is_found_by_its_check() {
+        let rare: Vec<_> = STATED.into_iter().filter(|(.., seeds)| *seeds >= RARE_SEEDS).collect();
+        are_found(&rare, Campaign::default());
     }
 }

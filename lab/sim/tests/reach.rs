@@ -58,11 +58,6 @@ fn run(seed: u64, servers: u16, time_max: u64, script: Vec<ScriptedCut>) -> (Sum
 }
 
 #[test]
-fn writes_come_back_while_a_link_stays_cut_one_way_or_both_ways() {
-    assert_writes_come_back(&[2, 3, 4, 5]);
-}
-
-#[test]
 fn three_servers_take_writes_again_while_a_link_stays_cut() {
     assert_writes_come_back(&[3]);
 }
@@ -100,4 +95,13 @@ fn a_link_that_comes_and_goes_does_not_take_a_server_in_and_out_at_its_pace() {
     let (summary, _) = run(3, 3, 2 * SECOND + rounds * 4 * LEASE, script);
     // Out and in again takes ten changes; at its pace that would be three hundred.
     assert!(summary.views < 100, "{} changes of the views", summary.views);
+}
+
+mod soak {
+    use super::*;
+
+    #[test]
+    fn writes_come_back_while_a_link_stays_cut_one_way_or_both_ways() {
+        assert_writes_come_back(&[2, 3, 4, 5]);
+    }
 }

@@ -28,11 +28,6 @@ fn each_frequent_planted_bug_is_found_by_its_check() {
     assert_found(Bug::ALL.into_iter().filter(|bug| !RARE_BUGS.contains(bug) && *bug != TOO_RARE));
 }
 
-#[test]
-fn each_rare_planted_bug_is_found_by_its_check() {
-    assert_found(RARE_BUGS);
-}
-
 fn assert_found(bugs: impl IntoIterator<Item = Bug>) {
     for bug in bugs {
         let check = match bug {
@@ -41,5 +36,14 @@ fn assert_found(bugs: impl IntoIterator<Item = Bug>) {
         };
         let is_found = |seed| run(seed, Some(bug), false).is_err_and(|why| why.contains(check));
         assert!((0..PLANTED_SEEDS).any(is_found), "{bug:?} was not found as {check:?}");
+    }
+}
+
+mod soak {
+    use super::*;
+
+    #[test]
+    fn each_rare_planted_bug_is_found_by_its_check() {
+        assert_found(RARE_BUGS);
     }
 }

@@ -42,5 +42,5 @@ pub(crate) fn out_of_time(what: &str) -> String {
 #[track_caller]
 pub fn assert_timed() {
     let is_timed = env::var("NEXTEST_TEST_GROUP").map_or(true, |group| group == "timed");
-    assert!(is_timed, "this test depends on time, so add it to the group `timed` in .config/nextest.toml");
+    assert!(is_timed, "this test depends on time, so put it into a module named `timed`");
 }

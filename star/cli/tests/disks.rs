@@ -125,33 +125,37 @@ fn c_has_all(place: &Place, count: usize) -> bool {
     })
 }
 
-#[test]
-fn evicted_values_are_read_from_disk_and_damaged_ones_are_never_returned() {
-    const COUNT: usize = 100;
-    let place = Place::new(3);
-    let mut running = Cluster::serve(&place);
-    let file = place.path().join("value");
-    // Three times, so that snapshots are taken and value files are compacted.
-    for number in (0..3 * COUNT).map(|number| number % COUNT) {
-        fs::write(&file, value(number)).expect("a file");
-        place.run(&["set", &format!("key-{number}"), &format!("@{}", file.display())]).expect(0);
+mod soak {
+    use super::*;
+
+    #[test]
+    fn evicted_values_are_read_from_disk_and_damaged_ones_are_never_returned() {
+        const COUNT: usize = 100;
+        let place = Place::new(3);
+        let mut running = Cluster::serve(&place);
+        let file = place.path().join("value");
+        // Three times, so that snapshots are taken and value files are compacted.
+        for number in (0..3 * COUNT).map(|number| number % COUNT) {
+            fs::write(&file, value(number)).expect("a file");
+            place.run(&["set", &format!("key-{number}"), &format!("@{}", file.display())]).expect(0);
+        }
+        assert!(c_has_all(&place, COUNT));
+        running.kill("c");
+        let journal = place.path().join(".star/journal/test/c");
+        let files = fs::read_dir(&journal).expect("a journal").map(|entry| entry.expect("an entry").path());
+        let values: Vec<PathBuf> = files.filter(|path| path.to_string_lossy().contains("values-")).collect();
+        assert!(!values.is_empty(), "the store has 64 MiB");
+        for path in values {
+            let mut bytes = fs::read(&path).expect("values");
+            bytes.iter_mut().skip(1000).step_by(1 << 19).for_each(|byte| *byte ^= 1);
+            fs::write(path, bytes).expect("values");
+        }
+        place.remove_log("c");
+        running.start("c", &[]);
+        wait_until("c serves every value", || c_has_all(&place, COUNT));
+        assert!(!running.process("c").has_exited());
+        let log = place.log("c");
+        assert!(log.contains("its checksum is wrong"), "{log}");
+        assert!(!journal.with_file_name("c.damaged-1").exists());
     }
-    assert!(c_has_all(&place, COUNT));
-    running.kill("c");
-    let journal = place.path().join(".star/journal/test/c");
-    let files = fs::read_dir(&journal).expect("a journal").map(|entry| entry.expect("an entry").path());
-    let values: Vec<PathBuf> = files.filter(|path| path.to_string_lossy().contains("values-")).collect();
-    assert!(!values.is_empty(), "the store has 64 MiB");
-    for path in values {
-        let mut bytes = fs::read(&path).expect("values");
-        bytes.iter_mut().skip(1000).step_by(1 << 19).for_each(|byte| *byte ^= 1);
-        fs::write(path, bytes).expect("values");
-    }
-    place.remove_log("c");
-    running.start("c", &[]);
-    wait_until("c serves every value", || c_has_all(&place, COUNT));
-    assert!(!running.process("c").has_exited());
-    let log = place.log("c");
-    assert!(log.contains("its checksum is wrong"), "{log}");
-    assert!(!journal.with_file_name("c.damaged-1").exists());
 }

@@ -44,7 +44,7 @@ macro_rules! data_sets {
     };
     (@tests $release:literal $name:ident $state:ident) => {
         mod $state {
-            use crate::migrate::{DataSet, crashes};
+            use crate::migrate::DataSet;
 
             const DATA: DataSet = DataSet::new($release, stringify!($name), stringify!($state));
 
@@ -53,9 +53,11 @@ macro_rules! data_sets {
                 crate::migrate::opens(DATA);
             }
 
-            #[test]
-            fn survives_every_cut_under_ptrace() {
-                crashes::cut_at_operations(DATA, 1);
+            mod soak {
+                #[test]
+                fn survives_every_cut_under_ptrace() {
+                    crate::migrate::crashes::cut_at_operations(super::DATA, 1);
+                }
             }
         }
     };

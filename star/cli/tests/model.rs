@@ -151,40 +151,6 @@ fn the_examples_answer_on_triton() {
 }
 
 #[test]
-fn ten_replacements_fail_no_request_on_triton() {
-    let place = Place::new(3);
-    let _servers = Cluster::serve(&place);
-    let triton = Triton::start();
-    let replace = |number| {
-        write_model(&place.path().join("m"), number);
-        place.run(&["model", "push", "m", "m"]).expect(0);
-        place.run(&["model", "load", "m", "--triton", &triton.addr]).expect(0);
-    };
-    replace(0);
-    let ended = AtomicBool::new(false);
-    let answers = thread::scope(|scope| {
-        let traffic = scope.spawn(|| {
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
-            let server = star_models::Triton::new(&triton.addr);
-            let mut answers = Vec::new();
-            while !ended.load(Ordering::Relaxed) {
-                let outputs = runtime.block_on(server.infer("m", &[] as &[(String, Input)])).expect("no request fails");
-                answers.push(outputs[0].to_json()[0].as_f64().expect("a number") as usize);
-            }
-            answers
-        });
-        (1..=10).for_each(replace);
-        ended.store(true, Ordering::Relaxed);
-        traffic.join().expect("no request fails")
-    });
-    assert!(answers.is_sorted(), "old answers, then new ones");
-    let mut seen = answers;
-    seen.dedup();
-    assert!(seen.len() > 5, "{seen:?}");
-    assert_eq!(triton.answer("m"), Some(10.0));
-}
-
-#[test]
 fn requests_outlast_a_delay_of_over_ten_seconds_on_triton() {
     let place = Place::new(1);
     let _servers = Cluster::serve(&place);
@@ -294,45 +260,84 @@ fn a_part_has_at_most_the_limit_of_a_value_and_a_record_may_be_longer() {
     assert!(small.run(&["model", "ls", "--json"]).expect(0).stdout.contains("\"m\""));
 }
 
-/// 200 MiB, more than any value may have, in a cluster with a small limit.
-#[test]
-fn a_large_model_survives_kills_during_its_push() {
-    let place = Place::new(3).with_capacity("512 MiB").with("[limits]\nvalue_bytes_max = \"100 KiB\"");
-    let mut servers = Cluster::serve(&place);
-    write_model(&place.path().join("m"), 1);
-    place.run(&["model", "push", "m", "m"]).expect(0);
-    let old = place.run(&["model", "ls", "--json"]).expect(0).json();
+mod soak {
+    use super::*;
 
-    let weights: Vec<u8> =
-        (0..50 << 20_u32).flat_map(|number: u32| number.wrapping_mul(2_654_435_761).to_le_bytes()).collect();
-    std::fs::write(place.path().join("m/1/weights"), &weights).expect("a file");
-    let parts = || {
-        let keys = place.run(&["ls", "model-parts/", "--all", "--json"]).expect(0).json();
-        keys["keys"].as_array().expect("keys").len()
-    };
-    let begin = || {
-        let push = Process::spawn(star(place.path(), &["model", "push", "m", "m", "--json"]));
-        let before = parts();
-        wait_until("some parts are stored", || parts() > before + 100);
-        push
-    };
-    begin().kill();
-    assert_eq!(place.run(&["model", "ls", "--json"]).expect(0).json(), old, "a killed push changes nothing");
+    /// 200 MiB, more than any value may have, in a cluster with a small limit.
+    #[test]
+    fn a_large_model_survives_kills_during_its_push() {
+        let place = Place::new(3).with_capacity("512 MiB").with("[limits]\nvalue_bytes_max = \"100 KiB\"");
+        let mut servers = Cluster::serve(&place);
+        write_model(&place.path().join("m"), 1);
+        place.run(&["model", "push", "m", "m"]).expect(0);
+        let old = place.run(&["model", "ls", "--json"]).expect(0).json();
 
-    let mut push = begin();
-    servers.kill("c");
-    assert!(push.wait().expect("it ends").success(), "a push continues when a server dies");
-    // 100 KiB each, and config.pbtxt is in the record.
-    assert_eq!(parts(), 1 + 2048, "nothing of the killed push is left");
+        let weights: Vec<u8> =
+            (0..50 << 20_u32).flat_map(|number: u32| number.wrapping_mul(2_654_435_761).to_le_bytes()).collect();
+        std::fs::write(place.path().join("m/1/weights"), &weights).expect("a file");
+        let parts = || {
+            let keys = place.run(&["ls", "model-parts/", "--all", "--json"]).expect(0).json();
+            keys["keys"].as_array().expect("keys").len()
+        };
+        let begin = || {
+            let push = Process::spawn(star(place.path(), &["model", "push", "m", "m", "--json"]));
+            let before = parts();
+            wait_until("some parts are stored", || parts() > before + 100);
+            push
+        };
+        begin().kill();
+        assert_eq!(place.run(&["model", "ls", "--json"]).expect(0).json(), old, "a killed push changes nothing");
 
-    block_on(async {
-        let client = star::StarClient::connect(&place.addrs, client_options()).await.expect("a client");
-        let models = Models::new(client);
-        let pushed = models.find("m").await.expect("a model");
-        assert_eq!(pushed.model.files[1].path, "1/weights");
-        assert!(models.read(&pushed, 1).await.expect("its weights") == weights, "byte for byte");
-    });
-    let removed = place.run(&["model", "rm", "m", "--json"]).expect(0).json();
-    assert_eq!(removed, json!({"status": "OK", "model": "m"}));
-    assert_eq!(parts(), 0);
+        let mut push = begin();
+        servers.kill("c");
+        assert!(push.wait().expect("it ends").success(), "a push continues when a server dies");
+        // 100 KiB each, and config.pbtxt is in the record.
+        assert_eq!(parts(), 1 + 2048, "nothing of the killed push is left");
+
+        block_on(async {
+            let client = star::StarClient::connect(&place.addrs, client_options()).await.expect("a client");
+            let models = Models::new(client);
+            let pushed = models.find("m").await.expect("a model");
+            assert_eq!(pushed.model.files[1].path, "1/weights");
+            assert!(models.read(&pushed, 1).await.expect("its weights") == weights, "byte for byte");
+        });
+        let removed = place.run(&["model", "rm", "m", "--json"]).expect(0).json();
+        assert_eq!(removed, json!({"status": "OK", "model": "m"}));
+        assert_eq!(parts(), 0);
+    }
+
+    #[test]
+    fn ten_replacements_fail_no_request_on_triton() {
+        let place = Place::new(3);
+        let _servers = Cluster::serve(&place);
+        let triton = Triton::start();
+        let replace = |number| {
+            write_model(&place.path().join("m"), number);
+            place.run(&["model", "push", "m", "m"]).expect(0);
+            place.run(&["model", "load", "m", "--triton", &triton.addr]).expect(0);
+        };
+        replace(0);
+        let ended = AtomicBool::new(false);
+        let answers = thread::scope(|scope| {
+            let traffic = scope.spawn(|| {
+                let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+                let server = star_models::Triton::new(&triton.addr);
+                let mut answers = Vec::new();
+                while !ended.load(Ordering::Relaxed) {
+                    let outputs =
+                        runtime.block_on(server.infer("m", &[] as &[(String, Input)])).expect("no request fails");
+                    answers.push(outputs[0].to_json()[0].as_f64().expect("a number") as usize);
+                }
+                answers
+            });
+            (1..=10).for_each(replace);
+            ended.store(true, Ordering::Relaxed);
+            traffic.join().expect("no request fails")
+        });
+        assert!(answers.is_sorted(), "old answers, then new ones");
+        let mut seen = answers;
+        seen.dedup();
+        assert!(seen.len() > 5, "{seen:?}");
+        assert_eq!(triton.answer("m"), Some(10.0));
+    }
 }

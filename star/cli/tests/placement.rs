@@ -76,24 +76,28 @@ fn the_status_shows_maintenance_where_every_server_holds_every_star() {
     wait_for_status(&place, "a is in maintenance until");
 }
 
-#[test]
-fn old_servers_free_the_space_of_the_stars_that_new_ones_take() {
-    const OBJECTS: usize = 400;
-    let place = Place::new(3).with_cluster("replicas = 3\nstars = 8").with("[journal]\ncapacity_bytes = \"1 GiB\"");
-    let mut running = Cluster::serve(&place);
-    fill(&place, OBJECTS);
-    let shows = |words: &str| place.run(&["status", "--details"]).stdout.contains(words);
-    wait_until("1 GiB is usable", || shows("usable space: 1.0 GiB"));
-    let addrs = ["d", "e", "f"].map(|name| (name, free_addr()));
-    addrs.iter().for_each(|(name, addr)| running.add(name, addr, &[]));
-    wait_until("2 GiB are usable", || shows("usable space: 2.0 GiB"));
-    for name in &place.names {
-        wait_until("the space is free", || {
-            pause();
-            let bytes = disks(&place, name).first().and_then(|disk| disk["value_bytes"].as_u64());
-            bytes.is_some_and(|bytes| bytes < (OBJECTS * VALUE_BYTES * 7 / 10) as u64)
-        });
+mod soak {
+    use super::*;
+
+    #[test]
+    fn old_servers_free_the_space_of_the_stars_that_new_ones_take() {
+        const OBJECTS: usize = 400;
+        let place = Place::new(3).with_cluster("replicas = 3\nstars = 8").with("[journal]\ncapacity_bytes = \"1 GiB\"");
+        let mut running = Cluster::serve(&place);
+        fill(&place, OBJECTS);
+        let shows = |words: &str| place.run(&["status", "--details"]).stdout.contains(words);
+        wait_until("1 GiB is usable", || shows("usable space: 1.0 GiB"));
+        let addrs = ["d", "e", "f"].map(|name| (name, free_addr()));
+        addrs.iter().for_each(|(name, addr)| running.add(name, addr, &[]));
+        wait_until("2 GiB are usable", || shows("usable space: 2.0 GiB"));
+        for name in &place.names {
+            wait_until("the space is free", || {
+                pause();
+                let bytes = disks(&place, name).first().and_then(|disk| disk["value_bytes"].as_u64());
+                bytes.is_some_and(|bytes| bytes < (OBJECTS * VALUE_BYTES * 7 / 10) as u64)
+            });
+        }
+        running.restart("a");
+        check(&place.addrs[0], OBJECTS);
     }
-    running.restart("a");
-    check(&place.addrs[0], OBJECTS);
 }

@@ -65,12 +65,6 @@ fn every_kept_run_restores_or_names_what_it_lacks() {
 }
 
 #[test]
-fn many_more_seeds() {
-    let (_clusters, servers) = serve();
-    run_seeds(&servers, seeds_or(4..34));
-}
-
-#[test]
 #[ignore = "child process"]
 fn search() {
     let servers = env::var(SERVERS_VARIABLE).expect("the parent names its servers");
@@ -93,28 +87,8 @@ fn assert_found(bug: &str) {
 }
 
 #[test]
-fn a_backup_that_ignores_damage_is_found() {
-    assert_found("backup-ignores-damage");
-}
-
-#[test]
 fn a_manifest_that_keeps_its_old_patch_is_found() {
     assert_found("manifest-keeps-old-patch");
-}
-
-#[test]
-fn a_prune_that_counts_damaged_runs_is_found() {
-    assert_found("prune-counts-damaged-runs");
-}
-
-#[test]
-fn a_prune_that_ignores_patches_is_found() {
-    assert_found("prune-ignores-patches");
-}
-
-#[test]
-fn a_prune_that_ignores_running_backups_is_found() {
-    assert_found("prune-ignores-running-backups");
 }
 
 /// Kills an operation after its first change of the storage, then after its second one, and so on. Returns their number.
@@ -134,14 +108,44 @@ fn kill_at_each_change(fixture: &Fixture, operation: impl Fn(&mut World<'_>, Tri
     (0..1000).take_while(is_killed).count() as u64
 }
 
-#[test]
-fn a_backup_or_a_prune_may_be_killed_at_any_change() {
-    let (_clusters, servers) = serve();
-    let fixture = Fixture::new(&servers);
-    let of_backup = kill_at_each_change(&fixture, |world, trigger| world.back_up(Some(trigger)));
-    let of_prune = kill_at_each_change(&fixture, |world, trigger| {
-        world.back_up(None);
-        world.prune(policy::only_the_last(), Some(trigger));
-    });
-    assert!(of_backup >= 6 && of_prune >= 7, "only {of_backup} and {of_prune} changes");
+mod soak {
+    use super::*;
+
+    #[test]
+    fn a_backup_or_a_prune_may_be_killed_at_any_change() {
+        let (_clusters, servers) = serve();
+        let fixture = Fixture::new(&servers);
+        let of_backup = kill_at_each_change(&fixture, |world, trigger| world.back_up(Some(trigger)));
+        let of_prune = kill_at_each_change(&fixture, |world, trigger| {
+            world.back_up(None);
+            world.prune(policy::only_the_last(), Some(trigger));
+        });
+        assert!(of_backup >= 6 && of_prune >= 7, "only {of_backup} and {of_prune} changes");
+    }
+
+    #[test]
+    fn a_backup_that_ignores_damage_is_found() {
+        assert_found("backup-ignores-damage");
+    }
+
+    #[test]
+    fn a_prune_that_counts_damaged_runs_is_found() {
+        assert_found("prune-counts-damaged-runs");
+    }
+
+    #[test]
+    fn a_prune_that_ignores_patches_is_found() {
+        assert_found("prune-ignores-patches");
+    }
+
+    #[test]
+    fn a_prune_that_ignores_running_backups_is_found() {
+        assert_found("prune-ignores-running-backups");
+    }
+
+    #[test]
+    fn many_more_seeds() {
+        let (_clusters, servers) = serve();
+        run_seeds(&servers, seeds_or(4..34));
+    }
 }

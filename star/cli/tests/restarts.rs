@@ -82,35 +82,39 @@ fn settled_stars(place: &Place) -> Vec<Value> {
     stars
 }
 
-#[test]
-fn a_full_stop_changes_no_view_and_leaves_no_lease() {
-    // A sixth of this lease is the time for the remaining signals.
-    let lease = LONG_LEASE * 3;
-    let place = Place::new(3).with_lease(lease);
-    let mut running = Cluster::serve(&place);
-    let started = Clock.now();
-    // For the duration of one lease, a new control plane assumes that every server has one.
-    wait_until("the control plane's grace period is over", || Clock.now().since(started) > lease);
-    let before = settled_stars(&place);
-    let names = ["a", "b", "c"];
-    // The others get the signal only when the first has recorded its stop.
-    running.signal("a", Signal::TERM);
-    wait_until("a is stopping", || place.run(&["server", "list"]).stdout.contains("stopping"));
-    running.signal("b", Signal::TERM);
-    running.signal("c", Signal::TERM);
-    for name in names {
-        assert!(running.wait_for_exit(name).success(), "{name}");
-        place.remove_log(name);
-    }
+mod timed {
+    use super::*;
 
-    let _running = Cluster::serve(&place);
-    for (before, after) in before.iter().zip(settled_stars(&place)) {
-        // Each registration starts an epoch.
-        assert_eq!(after["epoch"].as_u64(), before["epoch"].as_u64().map(|epoch| epoch + 3), "{before} {after}");
-        assert_eq!((&after["leader"], &after["members"]), (&before["leader"], &before["members"]));
+    #[test]
+    fn a_full_stop_changes_no_view_and_leaves_no_lease() {
+        // A sixth of this lease is the time for the remaining signals.
+        let lease = LONG_LEASE * 3;
+        let place = Place::new(3).with_lease(lease);
+        let mut running = Cluster::serve(&place);
+        let started = Clock.now();
+        // For the duration of one lease, a new control plane assumes that every server has one.
+        wait_until("the control plane's grace period is over", || Clock.now().since(started) > lease);
+        let before = settled_stars(&place);
+        let names = ["a", "b", "c"];
+        // The others get the signal only when the first has recorded its stop.
+        running.signal("a", Signal::TERM);
+        wait_until("a is stopping", || place.run(&["server", "list"]).stdout.contains("stopping"));
+        running.signal("b", Signal::TERM);
+        running.signal("c", Signal::TERM);
+        for name in names {
+            assert!(running.wait_for_exit(name).success(), "{name}");
+            place.remove_log(name);
+        }
+
+        let _running = Cluster::serve(&place);
+        for (before, after) in before.iter().zip(settled_stars(&place)) {
+            // Each registration starts an epoch.
+            assert_eq!(after["epoch"].as_u64(), before["epoch"].as_u64().map(|epoch| epoch + 3), "{before} {after}");
+            assert_eq!((&after["leader"], &after["members"]), (&before["leader"], &before["members"]));
+        }
+        for name in names {
+            assert!(!place.log(name).contains("previous lease"), "{name}");
+        }
+        place.run(&["set", "k", "v"]).expect(0);
     }
-    for name in names {
-        assert!(!place.log(name).contains("previous lease"), "{name}");
-    }
-    place.run(&["set", "k", "v"]).expect(0);
 }

@@ -237,18 +237,6 @@ fn the_inner_server_requires_keys_and_they_sign_requests() {
 }
 
 #[test]
-fn a_pause_beyond_the_lease_causes_no_error() {
-    let place = Place::new(1).with_default_lease();
-    let lease_ms = star_core::config::ControlConfig::default().lease_ttl_ms.to_string();
-    let gateway = Gateway::start(&place, DURABLE, &[AWS, &[(LEASE_VARIABLE, lease_ms.as_str())]].concat());
-    assert_eq!(gateway.put(&key("aws"), "/star/k"), 200);
-    gateway.process.signal(Signal::STOP);
-    (0..80).for_each(|_| pause());
-    gateway.process.signal(Signal::CONT);
-    assert_eq!(gateway.get(&key("aws"), "/star/k"), "/star/k");
-}
-
-#[test]
 fn a_gateway_waits_for_its_cluster() {
     let place = Place::new(1);
     fs::write(place.path().join("secret"), "hunter2\r\n").unwrap();
@@ -390,4 +378,20 @@ fn damaged_keys_and_control_files_are_repaired_without_losing_objects() {
     assert_fails(&place, DURABLE, AWS, "start once with --repair");
     repair("keys", &key("aws"));
     assert_eq!(Gateway::start(&place, DURABLE, AWS).get(&key("aws"), "/star/k"), "/star/k");
+}
+
+mod timed {
+    use super::*;
+
+    #[test]
+    fn a_pause_beyond_the_lease_causes_no_error() {
+        let place = Place::new(1).with_default_lease();
+        let lease_ms = star_core::config::ControlConfig::default().lease_ttl_ms.to_string();
+        let gateway = Gateway::start(&place, DURABLE, &[AWS, &[(LEASE_VARIABLE, lease_ms.as_str())]].concat());
+        assert_eq!(gateway.put(&key("aws"), "/star/k"), 200);
+        gateway.process.signal(Signal::STOP);
+        (0..80).for_each(|_| pause());
+        gateway.process.signal(Signal::CONT);
+        assert_eq!(gateway.get(&key("aws"), "/star/k"), "/star/k");
+    }
 }

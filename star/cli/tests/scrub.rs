@@ -71,11 +71,6 @@ fn a_dropped_object_is_found_and_repaired_under_writes() {
 }
 
 #[test]
-fn a_dropped_object_is_found_among_a_million_objects() {
-    repair_a_dropped_object_among(1_000_000, "512 MiB");
-}
-
-#[test]
 fn one_server_has_nothing_to_compare() {
     let place = Place::new(1);
     let stopped = place.run(&["scrub"]).expect(1);
@@ -99,4 +94,13 @@ fn a_scrub_needs_an_admin_key_and_the_status_needs_no_right() {
     assert!(text.starts_with("All replicas are equal"), "{text}");
     let details = cluster.run(&["status", "--details"]).expect(0).stdout;
     assert!(details.contains("last comparison of the serving replicas: "), "{details}");
+}
+
+mod soak {
+    use super::*;
+
+    #[test]
+    fn a_dropped_object_is_found_among_a_million_objects() {
+        repair_a_dropped_object_among(1_000_000, "512 MiB");
+    }
 }

@@ -59,17 +59,6 @@ fn a_cluster_with_journals_and_write_threads_keeps_its_number() {
     keeps_its_number(Place::new(3).with("[server]\nwriters = 2\n[limits]\nvalue_bytes_max = \"1 MiB\""));
 }
 
-#[test]
-fn a_cluster_without_journals_keeps_its_number() {
-    keeps_its_number(Place::new(3).without_journals());
-}
-
-#[test]
-fn a_cluster_with_redis_keeps_its_number() {
-    let redis = RedisServer::start("");
-    keeps_its_number(Place::new(3).with(&format!("[control]\nbackend = \"redis\"\nredis_url = \"{}\"", redis.url())));
-}
-
 /// Restarts the only server of three stars, which has no journal, without that setting. Returns whether it still has its object.
 fn keeps_the_only_copy(bug: &str) -> bool {
     let place = Place::new(1).without_journals().with_cluster("replicas = 1\nstars = 3");
@@ -149,4 +138,21 @@ fn a_new_server_gets_the_clusters_number_from_one_that_does_not_set_it() {
     let addr = star_test_support::free_addr();
     machine.run(&["server", "add", "x", &addr, "--no-start", "--connect", &place.addrs[0]]).expect(0);
     assert!(fs::read_to_string(machine.config()).unwrap().contains("stars = 3"));
+}
+
+mod soak {
+    use super::*;
+
+    #[test]
+    fn a_cluster_with_redis_keeps_its_number() {
+        let redis = RedisServer::start("");
+        keeps_its_number(
+            Place::new(3).with(&format!("[control]\nbackend = \"redis\"\nredis_url = \"{}\"", redis.url())),
+        );
+    }
+
+    #[test]
+    fn a_cluster_without_journals_keeps_its_number() {
+        keeps_its_number(Place::new(3).without_journals());
+    }
 }

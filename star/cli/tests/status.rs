@@ -27,43 +27,6 @@ fn status(place: &Place) -> Value {
 }
 
 #[test]
-fn check_follows_a_cluster_that_loses_its_majority_and_recovers() {
-    let place = Place::new(3).with_default_lease();
-    let mut servers = Cluster::serve(&place);
-    assert_eq!(check(&place, "All is well: 3 servers are up, and any 1 of them may fail."), Some(0));
-    let text = place.run(&["status"]).expect(0).stdout;
-    assert!(text.contains("; voters: a b c\n") && !text.contains("zone"), "{text}");
-    let from_c = place.run(&["status", "--json", "--connect", &place.addrs[2]]).json();
-    let rows = from_c["servers"].as_array().expect("servers");
-    assert_eq!(rows.iter().map(|row| &row["name"]).collect::<Vec<_>>(), ["a", "b", "c"]);
-    assert_eq!(from_c["plane"]["voters"], json!(["a", "b", "c"]));
-
-    servers.kill("c");
-    let degraded =
-        "Degraded: c is down, and one more failure can cause an outage; restart it, or run `star server remove c`.";
-    assert_eq!(check(&place, degraded), Some(5));
-    assert!(place.run(&["status"]).expect(0).stdout.contains("; voters: a b c; not voting: c\n"));
-    assert!(place.run(&["index"]).expect(0).stdout.contains("c: unknown, because it is starting or does not answer"));
-
-    servers.kill("b");
-    let outage = "Unavailable: the control plane has no majority, as 1 of 3 voters works; start b or c; if they are lost for \
-                  good, see `star server recover`.";
-    assert_eq!(check(&place, outage), Some(1));
-    assert!(!place.run(&["status"]).expect(0).stdout.contains("led by"));
-    let health = &place.run(&["status", "--check", "--json"]).expect(1).json()["health"];
-    assert_eq!((&health["level"], &health["summary"]), (&json!("unavailable"), &json!(outage)));
-    assert_eq!((&health["problems"][0]["kind"], &health["servers_may_fail"]), (&json!("no_majority"), &json!(0)));
-
-    let (reader, closed) = std::io::pipe().expect("a pipe");
-    drop(reader);
-    let piped = star(place.path(), &["status", "--check"]).stdout(closed).status().expect("the program runs");
-    assert_eq!(piped.code(), Some(1), "a closed pipe does not hide the outage");
-
-    servers.start("c", &[]);
-    assert_eq!(check(&place, &degraded.replace("c is", "b is").replace("remove c", "remove b")), Some(5));
-}
-
-#[test]
 fn one_server_is_healthy_without_a_margin() {
     let place = Place::new(1).with("[server]\nwriters = 2\n[limits]\nvalue_bytes_max = \"1 MiB\"");
     assert_eq!(check(&place, "Unavailable: no server answers; start the servers, or check their addresses."), Some(1));
@@ -221,4 +184,47 @@ fn a_write_at_the_limit_of_connections_is_refused_with_the_name_of_the_setting()
     });
     drop(leaked);
     place.run(&["put", "k", "v"]).expect(0);
+}
+
+mod timed {
+    use super::*;
+
+    #[test]
+    fn check_follows_a_cluster_that_loses_its_majority_and_recovers() {
+        let place = Place::new(3).with_default_lease();
+        let mut servers = Cluster::serve(&place);
+        assert_eq!(check(&place, "All is well: 3 servers are up, and any 1 of them may fail."), Some(0));
+        let text = place.run(&["status"]).expect(0).stdout;
+        assert!(text.contains("; voters: a b c\n") && !text.contains("zone"), "{text}");
+        let from_c = place.run(&["status", "--json", "--connect", &place.addrs[2]]).json();
+        let rows = from_c["servers"].as_array().expect("servers");
+        assert_eq!(rows.iter().map(|row| &row["name"]).collect::<Vec<_>>(), ["a", "b", "c"]);
+        assert_eq!(from_c["plane"]["voters"], json!(["a", "b", "c"]));
+
+        servers.kill("c");
+        let degraded =
+            "Degraded: c is down, and one more failure can cause an outage; restart it, or run `star server remove c`.";
+        assert_eq!(check(&place, degraded), Some(5));
+        assert!(place.run(&["status"]).expect(0).stdout.contains("; voters: a b c; not voting: c\n"));
+        assert!(
+            place.run(&["index"]).expect(0).stdout.contains("c: unknown, because it is starting or does not answer")
+        );
+
+        servers.kill("b");
+        let outage = "Unavailable: the control plane has no majority, as 1 of 3 voters works; start b or c; if they are lost for \
+                  good, see `star server recover`.";
+        assert_eq!(check(&place, outage), Some(1));
+        assert!(!place.run(&["status"]).expect(0).stdout.contains("led by"));
+        let health = &place.run(&["status", "--check", "--json"]).expect(1).json()["health"];
+        assert_eq!((&health["level"], &health["summary"]), (&json!("unavailable"), &json!(outage)));
+        assert_eq!((&health["problems"][0]["kind"], &health["servers_may_fail"]), (&json!("no_majority"), &json!(0)));
+
+        let (reader, closed) = std::io::pipe().expect("a pipe");
+        drop(reader);
+        let piped = star(place.path(), &["status", "--check"]).stdout(closed).status().expect("the program runs");
+        assert_eq!(piped.code(), Some(1), "a closed pipe does not hide the outage");
+
+        servers.start("c", &[]);
+        assert_eq!(check(&place, &degraded.replace("c is", "b is").replace("remove c", "remove b")), Some(5));
+    }
 }

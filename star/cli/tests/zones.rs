@@ -99,16 +99,6 @@ impl Drop for SetOnDrop<'_> {
     }
 }
 
-#[test]
-fn six_servers_lose_one_of_three_zones_and_no_write() {
-    lose_one_of_three_zones(6);
-}
-
-#[test]
-fn twenty_four_servers_lose_one_of_three_zones_and_no_write() {
-    lose_one_of_three_zones(24);
-}
-
 fn lose_one_of_three_zones(servers: u16) {
     const STARS: u16 = 16;
     let place = Place::new(servers)
@@ -157,5 +147,27 @@ fn lose_one_of_three_zones(servers: u16) {
     for key in acknowledged.into_inner().expect("no panic") {
         let object = client.get(&key).expect("the cluster serves").unwrap_or_else(|| panic!("{key} is lost"));
         assert_eq!(&object.value[..], key.as_bytes());
+    }
+}
+
+mod soak {
+    use super::*;
+
+    mod timed {
+        use super::*;
+
+        #[test]
+        fn twenty_four_servers_lose_one_of_three_zones_and_no_write() {
+            lose_one_of_three_zones(24);
+        }
+    }
+}
+
+mod timed {
+    use super::*;
+
+    #[test]
+    fn six_servers_lose_one_of_three_zones_and_no_write() {
+        lose_one_of_three_zones(6);
     }
 }

@@ -9,6 +9,8 @@ from pathlib import Path
 import pytest
 from test_cache import MIB, Server, assert_reads, own, server  # noqa: F401
 
+pytestmark = pytest.mark.extended
+
 CALLS = "write,pwrite64,fdatasync,fsync,utimensat,rename,renameat,renameat2"
 
 

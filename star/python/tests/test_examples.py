@@ -12,6 +12,8 @@ import pytest
 from conftest import Cluster
 from times import TIMEOUT
 
+pytestmark = pytest.mark.extended
+
 PAGE = Path(os.environ.get("STAR_EXAMPLES", Path(__file__).parents[3] / "docs" / "use" / "python.md"))
 LARGE_LIBRARIES = {"dask", "torch", "transformers", "zarr"}
 EXAMPLES = [

@@ -22,7 +22,7 @@ from times import TIMEOUT, wait_until
 import starstore
 from starstore import huggingface
 
-pytestmark = pytest.mark.filterwarnings("error::RuntimeWarning")
+pytestmark = [pytest.mark.extended, pytest.mark.filterwarnings("error::RuntimeWarning")]
 
 
 @pytest.fixture

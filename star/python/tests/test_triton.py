@@ -23,7 +23,10 @@ from starstore import models
 HOME = Path(os.environ.get("STAR_TEST_TRITON", "none"))
 EXAMPLES = Path(__file__).parents[3] / "examples" / "models"
 
-pytestmark = pytest.mark.skipif(not HOME.exists(), reason="Triton is not installed, or its Python is too old")
+pytestmark = [
+    pytest.mark.extended,
+    pytest.mark.skipif(not HOME.exists(), reason="Triton is not installed, or its Python is too old"),
+]
 
 
 @dataclass

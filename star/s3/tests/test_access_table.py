@@ -20,6 +20,8 @@ from raw_http import Request, send
 from signer import Signer
 from times import wait_until
 
+pytestmark = pytest.mark.extended
+
 RIGHTS = ["read", "add", "put", "delete", "write", "manage"]
 #: `public` is an anonymous caller where a policy allows reads. `denied` may manage, where a policy denies it objects.
 CALLERS = ["anonymous", "public", *RIGHTS, "denied", "temporary", "expired", "admin"]
@@ -303,6 +305,7 @@ def test_the_table_has_every_route(gateway: Gateway) -> None:
         ("write-manages", "write"),
     ],
 )
+@pytest.mark.planted
 def test_the_table_finds_a_planted_bug(tmp_path: Path, bug: str, caller: str) -> None:
     mismatches = native_mismatches if bug.startswith("native") else s3_mismatches
     with single(tmp_path, STAR_PLANTED_BUG=bug) as gateway:

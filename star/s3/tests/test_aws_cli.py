@@ -5,10 +5,13 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
+import pytest
 from buckets import Bucket
 from checks import MIB, data, etag, outcome
 from gateway import Gateway
 from raw_http import fetch
+
+pytestmark = pytest.mark.extended
 
 
 def files(directory: Path) -> dict[str, str]:

@@ -14,6 +14,8 @@ from gateway import single
 from restoring import attempt, bodies, contents, flip, leave_newer, paused_backup
 from times import wait_until
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture(scope="module")
 def backup(tmp_path_factory: pytest.TempPathFactory) -> tuple[str, dict[str, object]]:

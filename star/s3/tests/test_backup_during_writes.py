@@ -12,6 +12,8 @@ from gateway import single
 from migrate_lists import rewrite_as_lists
 from restoring import attempt, bodies, listed, paused_backup
 
+pytestmark = pytest.mark.extended
+
 PAUSE = b"<the backup pauses here>"
 Backup = tuple[str, dict[str, object], set[tuple[str, str, str]]]
 
@@ -56,6 +58,7 @@ def test_keys_are_restored_as_their_records_say(backup: Backup, tmp_path: Path) 
         assert bodies(native, "unchanged") == bodies(native, "tagged") == [b"old"]
 
 
+@pytest.mark.planted
 def test_a_planted_bug_restores_new_keys_as_deleted(
     backup: Backup, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -21,6 +21,8 @@ from gateway import ADMIN, FLAGS, STAR, Gateway, run, running, single
 from ports import free_ports
 from times import TIMEOUT, wait_until
 
+pytestmark = pytest.mark.extended
+
 DAY = 86_400
 #: The error of a gateway's clock. Signatures tolerate it.
 SKEW = 600
@@ -326,6 +328,7 @@ def test_a_gateway_uses_the_time_of_the_cluster(right: Gateway, clock: Clock, er
         assert is_now(bucket.list_object_versions()["DeleteMarkers"][0]["LastModified"])
 
 
+@pytest.mark.planted
 def test_a_gateway_that_trusts_its_own_clock_ends_a_lock_early(right: Gateway, clock: Clock) -> None:
     clock.shift(SKEW)
     environment = {**os.environ, **clock.variables, "STAR_S3_ACCESS_KEY": ADMIN.id, "STAR_S3_SECRET_KEY": ADMIN.secret}

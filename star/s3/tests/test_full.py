@@ -15,6 +15,8 @@ from checks import KIB, MIB, data, outcome, refused
 from gateway import ADMIN, FLAGS, STAR, Gateway, running, single
 from times import wait_until
 
+pytestmark = pytest.mark.extended
+
 OLD = data(300 * KIB)
 FAST_DAYS = ("--lifecycle-day", "1s")
 SMALL_MEMORY = ("--set=journal.sync=off", "--set=limits.value_bytes_max=1MiB")

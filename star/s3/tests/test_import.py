@@ -22,6 +22,8 @@ from gateway import ADMIN, S3, Gateway, Key, run, single
 from importing import LightClient, Run, differences, finish, start_import
 from times import TIMEOUT
 
+pytestmark = pytest.mark.extended
+
 ODD_KEYS = ["a b+c%2F", "ü/日本?#&=", "../up", "two//slashes", "folder/", "/leading", "line\nbreak"]
 IMPORTED = "\U0010ffffs7Jd2QpWx9UeA4nVk5ChTw#imported/"
 
@@ -189,6 +191,7 @@ def test_what_was_deleted_in_star_stays_deleted(importer: Importer, any_bucket: 
     assert importer.exactly(bucket)["copied"] == 0
 
 
+@pytest.mark.planted
 def test_a_delete_stays_although_the_import_has_left_no_record(importer: Importer, any_bucket: Bucket) -> None:
     """The planted bug leaves what a kill between a version and its record leaves."""
     bucket = any_bucket
@@ -345,6 +348,7 @@ def test_a_null_version_that_is_listed_last_and_latest(importer: Importer, bucke
     assert importer.exactly(bucket, "--delete")["copied"] == 1
 
 
+@pytest.mark.planted
 def test_the_sum_finds_a_planted_bug(importer: Importer, bucket: Bucket) -> None:
     bucket.put("k")
     done = importer(bucket, STAR_PLANTED_BUG="import-drops-a-version")
@@ -487,6 +491,7 @@ def test_wrong_bytes_are_never_stored(importer: Importer, versioned: Bucket) -> 
     assert (summary["verified_by_etag"], summary["verified_by_second_read"]) == (2, 1)
 
 
+@pytest.mark.planted
 def test_the_comparison_finds_a_planted_bug(importer: Importer, bucket: Bucket) -> None:
     def corrupt(exchange: Exchange) -> None:
         if exchange.downloads("k"):

@@ -37,6 +37,8 @@ from input_cases import (
 from raw_http import Response, fetch, send
 from signer import Signer
 
+pytestmark = pytest.mark.extended
+
 MODEL = botocore.session.get_session().get_service_model("s3")
 #: Reads with parameters that botocore's model lacks, and why it is harmless to ignore those.
 HARMLESS_PARAMETERS = {

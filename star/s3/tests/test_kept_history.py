@@ -15,6 +15,8 @@ from gateway import Gateway, single
 from restoring import attempt, bodies
 from times import wait_until
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Gateway]:

@@ -11,6 +11,8 @@ from gateway import Gateway, single
 from raw_http import Connection
 from signer import Signer
 
+pytestmark = pytest.mark.extended
+
 BATCH = 20
 
 

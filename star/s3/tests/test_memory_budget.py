@@ -30,6 +30,8 @@ from signer import Signer
 from slow_clients import SlowDownload, SlowTransfer, SlowUpload
 from times import LONG_LEASE_MS, TIMEOUT, wait_until
 
+pytestmark = pytest.mark.extended
+
 
 def soak(*values: object, name: str) -> object:
     return pytest.param(*values, id=name, marks=[pytest.mark.soak, pytest.mark.timeout(1800)])

@@ -20,6 +20,8 @@ from test_restore_current import check_all_changes
 from test_rollback import check_changes
 from test_version_pages import ids, put_versions
 
+pytestmark = pytest.mark.extended
+
 
 def test_clients_see_no_change(tmp_path: Path) -> None:
     expected = unpack(tmp_path)

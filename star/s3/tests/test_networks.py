@@ -16,7 +16,7 @@ from checked_load import checked_load
 from named_cluster import NamedCluster
 from times import TIMEOUT, wait_until
 
-pytestmark = pytest.mark.timed
+pytestmark = [pytest.mark.extended, pytest.mark.timed]
 SOAK = [pytest.mark.soak, pytest.mark.timeout(4 * 3600)]
 SITES = {"ab": 20, "ac": 110, "bc": 250}
 

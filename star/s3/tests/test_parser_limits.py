@@ -31,6 +31,8 @@ from raw_http import Request
 from signer import UNSIGNED_TRAILER, Signer
 from times import LONG_LEASE_MS, TIMEOUT, wait_until
 
+pytestmark = pytest.mark.extended
+
 #: The cap on each process. The kernel enforces it where the tests may create a cgroup.
 CAP_BYTES = 384 * MIB
 #: The cap on the CPU time of a refusal, in a build without optimization.

@@ -11,6 +11,8 @@ import pytest
 from gateway import ADMIN, Gateway, run, single
 from starstore import huggingface, tensors
 
+pytestmark = pytest.mark.extended
+
 PAGE = Path(__file__).parents[3] / "docs" / "use" / "s3-clients.md"
 
 

@@ -15,6 +15,8 @@ from gateway import FLAGS, STAR, Gateway, Key, running, single
 from policies import set_policy, statement
 from times import TIMEOUT, wait_until
 
+pytestmark = pytest.mark.extended
+
 LEAKED = Key("app-id", "leaked-secret")
 APP = f'[buckets.photos]\n[keys.app]\nid = "{LEAKED.id}"\nsecret_file = "app.secret"\nwrite = ["photos/"]\n'
 

@@ -11,6 +11,8 @@ from checks import MIB, data
 from gateway import Gateway, single
 from restoring import bodies, contents, flip, leave_newer
 
+pytestmark = pytest.mark.extended
+
 #: The first is stored in several chunks, and the others in one.
 BODIES = [data(5 * MIB), data(MIB), data(MIB + 1), data(600_000)]
 #: Files of equal sizes and metadata, of which the first two differ only at their ends.

@@ -18,6 +18,8 @@ from raw_http import fetch, send
 from signer import Signer
 from times import TIMEOUT
 
+pytestmark = pytest.mark.extended
+
 RECORDS = "\U0010ffffs7Jd2QpWx9UeA4nVk5ChTw"
 
 
@@ -175,6 +177,7 @@ def test_acls_that_an_admin_has_disabled_stay_so(gateway: Gateway, bucket: Bucke
 
 
 @pytest.mark.parametrize("bug", ["delete-lifts-restrictions", "key-lifts-deny"])
+@pytest.mark.planted
 def test_a_planted_bug_is_found(tmp_path: Path, bug: str) -> None:
     with single(tmp_path, STAR_PLANTED_BUG=bug) as gateway:
         bucket = Bucket.create(gateway.client())
@@ -187,6 +190,7 @@ def test_a_planted_bug_is_found(tmp_path: Path, bug: str) -> None:
 
 
 @pytest.mark.parametrize("bug", ["", "restore-widens-access"])
+@pytest.mark.planted
 def test_a_restore_widens_no_access_unless_it_is_told_to(gateway: Gateway, bucket: Bucket, bug: str) -> None:
     file = f"{bucket.name}.bak"
     set_policy(bucket, public(bucket))

@@ -18,6 +18,8 @@ from raw_http import fetch, send
 from signer import Signer
 from times import TIMEOUT, wait_until
 
+pytestmark = pytest.mark.extended
+
 KEYS = ["hidden/k", "read/k", "secret", "write/k"]
 
 

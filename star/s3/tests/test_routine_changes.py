@@ -16,6 +16,8 @@ from gateway import ADMIN, Key, single
 from named_cluster import NamedCluster
 from times import wait_until
 
+pytestmark = pytest.mark.extended
+
 
 def test_a_change_of_the_ca_fails_no_request(tmp_path: Path) -> None:
     with NamedCluster(tmp_path) as cluster:

@@ -51,26 +51,6 @@ fn check(reader: &Reader, all: &[(Key, Vec<u8>)]) {
 }
 
 #[test]
-fn a_large_object_finds_room_where_small_ones_were() {
-    let directory = tempfile::tempdir().unwrap();
-    let path = directory.path().join("store");
-    let mixed: Vec<usize> = (0..40).map(|i| 20 + i * i * 9).collect();
-    for sizes in [&[100][..], &[3000], &[15_000], &[20_000], &[60_000], &[20, 100, 1000, 5000], &mixed] {
-        for wanted in [17_000, 200_000, 1 << 20, 10 << 20] {
-            let mut store = MappedStore::create(&options(&path, CAPACITY)).unwrap();
-            allow(&mut store);
-            let kept = sparse(&mut store, sizes);
-            let (large, value) = (Key::new("large"), content(7, wanted));
-            let free = free_bytes(&store);
-            assert!(set(&mut store, &large, 1, &value), "{wanted} bytes in {free}, among objects of {sizes:?}");
-            let reader = Reader::open(&path).unwrap();
-            check(&reader, &kept);
-            check(&reader, &[(large, value)]);
-        }
-    }
-}
-
-#[test]
 fn a_producer_finds_room_where_small_ones_were() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("store");
@@ -123,56 +103,6 @@ fn size(seed: u64) -> usize {
     }
 }
 
-/// Objects come, change and go in any order, beside a model that knows what is there. What fits is taken.
-#[test]
-fn what_fits_is_taken() {
-    const CAPACITY: u64 = 64 << 20;
-    let directory = tempfile::tempdir().unwrap();
-    let path = directory.path().join("store");
-    let runs = std::env::var("STAR_TEST_OPERATIONS").map_or(4, |said| said.parse().expect("a number"));
-    let mut most_free = 0;
-    for run in 0..runs {
-        let options = Options { entries_max: Some(100_000), ..options(&path, CAPACITY) };
-        let mut store = MappedStore::create(&options).unwrap();
-        allow(&mut store);
-        let mut model: BTreeMap<u64, (u64, usize)> = BTreeMap::new();
-        for step in 0..15_000 {
-            let seed = mix(run << 32 | step);
-            let number = seed % 30_000;
-            let key = Key::new(format!("key-{number}"));
-            // In turn it is filled, and emptied.
-            if mix(seed) % 100 < if step / 2500 % 2 == 0 { 10 } else { 60 } {
-                // The next one that there is, so that each of these deletes something.
-                if let Some((number, _)) = model.range(number..).next().map(|(number, what)| (*number, *what)) {
-                    delete(&mut store, &Key::new(format!("key-{number}")));
-                    model.remove(&number);
-                }
-                continue;
-            }
-            let bytes = size(seed);
-            if set(&mut store, &key, step + 1, &content(seed, bytes)) {
-                model.insert(number, (step + 1, bytes));
-            } else {
-                let free = free_bytes(&store).saturating_sub(bytes as u64);
-                most_free = most_free.max(free);
-                assert!(
-                    free <= free_max(CAPACITY),
-                    "run {run}, step {step}: {bytes} bytes are refused with {free} more free"
-                );
-            }
-        }
-        let reader = Reader::open(&path).unwrap();
-        let mut buffer = Vec::new();
-        assert_eq!(store.usage().objects, model.len() as u64);
-        for (number, (version, bytes)) in model {
-            let found = reader.get(&Key::new(format!("key-{number}")), &mut buffer);
-            assert!(matches!(found, Answer::Found { version: found, .. } if found == Version(version)), "key-{number}");
-            assert!(buffer == content(mix(run << 32 | (version - 1)), bytes), "key-{number} is what it was");
-        }
-    }
-    println!("an object was refused with {:.1} % more free at most", most_free as f64 * 100.0 / CAPACITY as f64);
-}
-
 /// How long a server stands still while it makes room among many small objects. `STAR_TEST_OBJECTS` says how many.
 #[test]
 fn room_among_many_objects_takes_no_seconds() {
@@ -190,4 +120,85 @@ fn room_among_many_objects_takes_no_seconds() {
         |number| store.place(&Key::new(format!("large/{number}")), Encoding::Raw, (64_usize << 20) >> (number % 9));
     let taken = (0..100).filter(|number| place(*number).is_ok()).count();
     assert!(taken > 0, "{count} objects, half of them deleted: there is room for large ones");
+}
+
+mod soak {
+    use super::*;
+
+    #[test]
+    fn a_large_object_finds_room_where_small_ones_were() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("store");
+        let mixed: Vec<usize> = (0..40).map(|i| 20 + i * i * 9).collect();
+        for sizes in [&[100][..], &[3000], &[15_000], &[20_000], &[60_000], &[20, 100, 1000, 5000], &mixed] {
+            for wanted in [17_000, 200_000, 1 << 20, 10 << 20] {
+                let mut store = MappedStore::create(&options(&path, CAPACITY)).unwrap();
+                allow(&mut store);
+                let kept = sparse(&mut store, sizes);
+                let (large, value) = (Key::new("large"), content(7, wanted));
+                let free = free_bytes(&store);
+                assert!(set(&mut store, &large, 1, &value), "{wanted} bytes in {free}, among objects of {sizes:?}");
+                let reader = Reader::open(&path).unwrap();
+                check(&reader, &kept);
+                check(&reader, &[(large, value)]);
+            }
+        }
+    }
+}
+
+mod scalable {
+    use super::*;
+
+    /// Objects come, change and go in any order, beside a model that knows what is there. What fits is taken.
+    #[test]
+    fn what_fits_is_taken() {
+        const CAPACITY: u64 = 64 << 20;
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("store");
+        let runs = std::env::var("STAR_TEST_OPERATIONS").map_or(4, |said| said.parse().expect("a number"));
+        let mut most_free = 0;
+        for run in 0..runs {
+            let options = Options { entries_max: Some(100_000), ..options(&path, CAPACITY) };
+            let mut store = MappedStore::create(&options).unwrap();
+            allow(&mut store);
+            let mut model: BTreeMap<u64, (u64, usize)> = BTreeMap::new();
+            for step in 0..15_000 {
+                let seed = mix(run << 32 | step);
+                let number = seed % 30_000;
+                let key = Key::new(format!("key-{number}"));
+                // In turn it is filled, and emptied.
+                if mix(seed) % 100 < if step / 2500 % 2 == 0 { 10 } else { 60 } {
+                    // The next one that there is, so that each of these deletes something.
+                    if let Some((number, _)) = model.range(number..).next().map(|(number, what)| (*number, *what)) {
+                        delete(&mut store, &Key::new(format!("key-{number}")));
+                        model.remove(&number);
+                    }
+                    continue;
+                }
+                let bytes = size(seed);
+                if set(&mut store, &key, step + 1, &content(seed, bytes)) {
+                    model.insert(number, (step + 1, bytes));
+                } else {
+                    let free = free_bytes(&store).saturating_sub(bytes as u64);
+                    most_free = most_free.max(free);
+                    assert!(
+                        free <= free_max(CAPACITY),
+                        "run {run}, step {step}: {bytes} bytes are refused with {free} more free"
+                    );
+                }
+            }
+            let reader = Reader::open(&path).unwrap();
+            let mut buffer = Vec::new();
+            assert_eq!(store.usage().objects, model.len() as u64);
+            for (number, (version, bytes)) in model {
+                let found = reader.get(&Key::new(format!("key-{number}")), &mut buffer);
+                assert!(
+                    matches!(found, Answer::Found { version: found, .. } if found == Version(version)),
+                    "key-{number}"
+                );
+                assert!(buffer == content(mix(run << 32 | (version - 1)), bytes), "key-{number} is what it was");
+            }
+        }
+        println!("an object was refused with {:.1} % more free at most", most_free as f64 * 100.0 / CAPACITY as f64);
+    }
 }

@@ -27,31 +27,6 @@ fn the_tests_of_replays_find_their_planted_bugs() {
     }
 }
 
-#[test]
-fn the_tests_of_the_key_index_find_their_planted_bugs() {
-    let bugs = [
-        ("index-damage-reads-as-absent", "cold_keys::damage::a_damaged_table_reads_as_damage"),
-        ("index-damaged-files-removed", "cold_keys::damage::a_damaged_index_is_kept"),
-        ("index-lost-table-unreported", "cold_keys::damage::salvage_reports_the_range"),
-        ("index-manifest-unchecked", "cold_keys::damage::without_a_recent_copy"),
-        ("index-old-manifest-used", "cold_keys::damage::without_a_recent_copy"),
-        ("index-header-copy-ignored", "cold_keys::damage::salvage_reads_the_rest"),
-        ("index-repair-overwrites-snapshot", "cold_keys::a_repair_that_never_ends"),
-        ("index-cold-damage-ignored", "cold_keys::the_scrubber_finds"),
-        ("index-miss-proves-absence", "cold_keys::a_reader_does_not_take"),
-        ("index-values-unreferenced", "cold_keys::a_repair_that_never_ends"),
-        ("index-relocation-forgotten", "cold_keys::values_of_cold_keys"),
-        ("index-outdated-read-used", "cold_keys::random_operations"),
-        ("index-removal-forgotten", "cold_keys::random_operations"),
-        ("index-scan-starts-again", "cold_keys::deletes::a_scan_ends"),
-        ("index-changed-key-evicted", "cold_keys::random_operations"),
-    ];
-    // These tests mostly wait for the disk.
-    for some in bugs.chunks(6) {
-        std::thread::scope(|scope| some.iter().for_each(|(bug, test)| drop(scope.spawn(|| assert_found(bug, test)))));
-    }
-}
-
 fn assert_found(bug: &str, test: &str) {
     let mut command = Command::new(std::env::current_exe().unwrap());
     let output = command.arg(test).env("STAR_PLANTED_BUG", bug).output().unwrap();
@@ -59,4 +34,35 @@ fn assert_found(bug: &str, test: &str) {
     // An optimized build has no planted bugs.
     let expected = if cfg!(debug_assertions) { "0 passed; 1 failed" } else { "1 passed; 0 failed" };
     assert!(report.contains(expected), "{bug}: {report}");
+}
+
+mod soak {
+    use super::*;
+
+    #[test]
+    fn the_tests_of_the_key_index_find_their_planted_bugs() {
+        let bugs = [
+            ("index-damage-reads-as-absent", "cold_keys::damage::a_damaged_table_reads_as_damage"),
+            ("index-damaged-files-removed", "cold_keys::damage::a_damaged_index_is_kept"),
+            ("index-lost-table-unreported", "cold_keys::damage::salvage_reports_the_range"),
+            ("index-manifest-unchecked", "cold_keys::damage::without_a_recent_copy"),
+            ("index-old-manifest-used", "cold_keys::damage::without_a_recent_copy"),
+            ("index-header-copy-ignored", "cold_keys::damage::salvage_reads_the_rest"),
+            ("index-repair-overwrites-snapshot", "cold_keys::a_repair_that_never_ends"),
+            ("index-cold-damage-ignored", "cold_keys::the_scrubber_finds"),
+            ("index-miss-proves-absence", "cold_keys::a_reader_does_not_take"),
+            ("index-values-unreferenced", "cold_keys::a_repair_that_never_ends"),
+            ("index-relocation-forgotten", "cold_keys::values_of_cold_keys"),
+            ("index-outdated-read-used", "cold_keys::random_operations"),
+            ("index-removal-forgotten", "cold_keys::random_operations"),
+            ("index-scan-starts-again", "cold_keys::deletes::a_scan_ends"),
+            ("index-changed-key-evicted", "cold_keys::random_operations"),
+        ];
+        // These tests mostly wait for the disk.
+        for some in bugs.chunks(6) {
+            std::thread::scope(|scope| {
+                some.iter().for_each(|(bug, test)| drop(scope.spawn(|| assert_found(bug, test))))
+            });
+        }
+    }
 }

@@ -12,6 +12,11 @@ from s3_site import Site
 from times import TIMEOUT
 
 
+def pytest_itemcollected(item: pytest.Item) -> None:
+    """Most tests here need a browser or Prometheus, or start several servers."""
+    item.add_marker(pytest.mark.extended)
+
+
 @pytest.fixture
 def star(tmp_path: Path) -> Iterator[Deployment]:
     with Deployment(tmp_path) as deployment:

@@ -150,6 +150,7 @@ def test_links_and_downloads_end_with_their_secret(site: Site) -> None:
     eventually(lambda: call(addr, newest, "GET s3", **target)[0], 403)
 
 
+@pytest.mark.planted
 def test_the_planted_console_accepts_an_expired_secret(star: Deployment) -> None:
     star.environment["STAR_PLANTED_BUG"] = "console-ignores-expiry"
     addr, admin = admin_of(Site(star))

@@ -175,6 +175,7 @@ def test_of_two_drains_at_once_only_one_begins(star: Deployment, replicas: int, 
 
 
 @pytest.mark.parametrize("bug", ["", "removal-forgotten"])
+@pytest.mark.planted
 def test_a_removed_server_returns_only_by_name(star: Deployment, bug: str) -> None:
     star.configure("abcd", "stars = 2")
     star.environment["STAR_PLANTED_BUG"] = bug

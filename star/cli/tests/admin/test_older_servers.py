@@ -112,6 +112,7 @@ def test_a_proof_outlasts_its_server_and_a_restart_until_the_loss_is_accepted(st
     eventually(lambda: [read(star, name) for name in "abc"], ["yesterday"] * 3)
 
 
+@pytest.mark.planted
 def test_without_the_proof_the_older_value_is_still_served(star: Deployment) -> None:
     star.environment["STAR_PLANTED_BUG"] = "rollback-ignored"
     start_older_majority(star)

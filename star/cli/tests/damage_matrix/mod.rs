@@ -80,11 +80,6 @@ fn run_older_cells(cells: &[OlderCell]) {
 }
 
 #[test]
-fn a_seeded_sample_of_the_matrix() {
-    run_sample(2);
-}
-
-#[test]
 fn one_cell_for_each_kind_of_file() {
     run_sample(1);
 }
@@ -103,15 +98,6 @@ fn run_sample(cells_per_file: usize) {
     run(&File::ALL.repeat(cells_per_file).iter().enumerate().map(pick).collect::<Vec<_>>(), seed);
 }
 
-/// Runs a small and a large hole in every server's snapshot.
-#[test]
-fn holes_at_different_places_on_all_servers() {
-    let names = ["hole-8k", "hole-1m"].map(|hole| format!("3/always/killed/snapshot/{hole}/all-different"));
-    let cells: Vec<Cell> = Cell::all().into_iter().filter(|cell| names.contains(&cell.to_string())).collect();
-    assert_eq!(cells.len(), names.len());
-    run(&cells, number_from("DAMAGE_SEED", 1));
-}
-
 /// Runs the cells whose names have all the parts in `DAMAGE_CELLS`, and of these one in `DAMAGE_ONE_IN`.
 #[test]
 #[ignore = "takes most of an hour: make damage, or make soak"]
@@ -128,4 +114,22 @@ fn every_cell_of_the_matrix() {
     assert!(!cells.is_empty() || !older.is_empty(), "no cell matches");
     run(&cells, seed);
     run_older_cells(&older);
+}
+
+mod soak {
+    use super::*;
+
+    #[test]
+    fn a_seeded_sample_of_the_matrix() {
+        run_sample(2);
+    }
+
+    /// Runs a small and a large hole in every server's snapshot.
+    #[test]
+    fn holes_at_different_places_on_all_servers() {
+        let names = ["hole-8k", "hole-1m"].map(|hole| format!("3/always/killed/snapshot/{hole}/all-different"));
+        let cells: Vec<Cell> = Cell::all().into_iter().filter(|cell| names.contains(&cell.to_string())).collect();
+        assert_eq!(cells.len(), names.len());
+        run(&cells, number_from("DAMAGE_SEED", 1));
+    }
 }

@@ -308,23 +308,27 @@ fn two_cells_with_older_directories() {
 }
 
 #[test]
-fn a_few_cells_with_older_directories() {
-    let names = [
-        WITH_CONTROL,
-        RELEASED,
-        "1/always/running/journal/older-directories/one",
-        "1/always/stopped/journal/older-for-good/one",
-        "1/always/stopped/disk1/older-directories/one",
-        "3/always/running/journal/older-directories/one",
-    ];
-    super::run_older_cells(&names.map(cell));
-}
-
-#[test]
 fn the_cells_find_an_ignored_generation_and_files_that_are_removed_before_the_stars_resume() {
     for (name, bug) in [(WITH_CONTROL, "generation-ignored"), (RELEASED, "old-values-not-held")] {
         let why = cell(name).run(Some(bug)).expect_err(bug);
         let first_line = why.lines().next().unwrap_or_default();
         assert!(first_line.contains("was removed or changed") || first_line.contains(" answers "), "{bug}: {why}");
+    }
+}
+
+mod soak {
+    use super::*;
+
+    #[test]
+    fn a_few_cells_with_older_directories() {
+        let names = [
+            WITH_CONTROL,
+            RELEASED,
+            "1/always/running/journal/older-directories/one",
+            "1/always/stopped/journal/older-for-good/one",
+            "1/always/stopped/disk1/older-directories/one",
+            "3/always/running/journal/older-directories/one",
+        ];
+        super::super::run_older_cells(&names.map(cell));
     }
 }

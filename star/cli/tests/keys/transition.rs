@@ -89,56 +89,6 @@ fn a_cluster_is_closed_without_a_failed_request() {
     load.check();
 }
 
-#[test]
-fn the_ca_is_replaced_without_a_failed_request() {
-    let cluster = KeysCluster::stopped(3, "");
-    cluster.keys(&["init"]);
-    for copy in ["keys-a", "keys-b", "keys-c", "old"] {
-        copy_folder(&cluster.folder(), &cluster.path().join(copy));
-    }
-    let cluster = start_all(cluster);
-    let key = cluster.add_key("app", &["--write", "key-"]);
-    let old_key = cluster.path().join("old.key");
-    fs::copy(&key, &old_key).expect("a copy");
-    let old_ca = cluster.security()["a"].issuer.clone();
-    let load = Load::start(&cluster.place.addrs, Some(&key));
-    let rotate = |step| cluster.run(&["keys", "rotate", step]);
-
-    assert_fails(&rotate("switch"), "run `star keys rotate begin`");
-    rotate("begin").expect(0);
-    copy_folder(&cluster.folder(), &cluster.path().join("begun"));
-    distribute(&cluster, &load, &["a", "b"]);
-    assert_fails(&rotate("finish"), "run `star keys rotate switch`");
-    assert_fails(&rotate("switch"), "server c: it has an older copy of the key folder");
-    distribute(&cluster, &load, &["c"]);
-    cluster.keys(&["file", "app"]);
-    load.wait_for_progress();
-
-    rotate("switch").expect(0);
-    distribute(&cluster, &load, &["a", "b"]);
-    assert_fails(&rotate("finish"), "server c: it has an older copy of the key folder");
-    distribute(&cluster, &load, &["c"]);
-
-    rotate("finish").expect(0);
-    distribute(&cluster, &load, &["a", "b", "c"]);
-    cluster.keys(&["file", "app"]);
-    load.wait_for_progress();
-    load.check();
-    for status in cluster.security().values() {
-        assert!(status.issuer != old_ca && status.trusted == [status.issuer.clone()], "{status:?}");
-    }
-
-    let get = ["get", "key-0", "--timeout", "1s", "--transport", "tcp"];
-    assert_fails(&cluster.run_as(Some(&old_key), &get), "certificate");
-    let with_folder = |name| cluster.run(&[&["--set", &format!("cluster.keys_directory={name}")], &get[..]].concat());
-    assert_fails(&with_folder("old"), "certificate");
-    // This copy trusts the new CA, so it is the servers that refuse.
-    let before = cluster.refused(Refusal::UnknownCertificate);
-    assert_fails(&with_folder("begun"), "UnknownCA");
-    wait_until("the refusal is counted", || cluster.refused(Refusal::UnknownCertificate) > before);
-    cluster.run_as(Some(&key), &get).expect(0);
-}
-
 /// Returns the epoch of each star, once all three servers are its members.
 fn settled_epochs(cluster: &KeysCluster) -> Option<Vec<Value>> {
     let is_settled = |star: &Value| {
@@ -147,16 +97,6 @@ fn settled_epochs(cluster: &KeysCluster) -> Option<Vec<Value>> {
     };
     let status = cluster.status();
     status["stars"].as_array()?.iter().map(|star| is_settled(star).then(|| star["epoch"].clone())).collect()
-}
-
-#[test]
-fn leases_hold_while_a_hundred_clients_connect_at_once() {
-    leases_hold_while_clients_connect_at_once(100);
-}
-
-#[test]
-fn leases_hold_while_a_thousand_clients_connect_at_once() {
-    leases_hold_while_clients_connect_at_once(1000);
 }
 
 fn leases_hold_while_clients_connect_at_once(count: usize) {
@@ -207,5 +147,78 @@ fn leases_hold_while_clients_connect_at_once(count: usize) {
     assert_eq!(settled_epochs(&cluster), before);
     for name in ["a", "b", "c"] {
         assert!(!cluster.log(name).contains("lease has expired"), "{}", cluster.log(name));
+    }
+}
+
+mod soak {
+    use super::*;
+
+    #[test]
+    fn the_ca_is_replaced_without_a_failed_request() {
+        let cluster = KeysCluster::stopped(3, "");
+        cluster.keys(&["init"]);
+        for copy in ["keys-a", "keys-b", "keys-c", "old"] {
+            copy_folder(&cluster.folder(), &cluster.path().join(copy));
+        }
+        let cluster = start_all(cluster);
+        let key = cluster.add_key("app", &["--write", "key-"]);
+        let old_key = cluster.path().join("old.key");
+        fs::copy(&key, &old_key).expect("a copy");
+        let old_ca = cluster.security()["a"].issuer.clone();
+        let load = Load::start(&cluster.place.addrs, Some(&key));
+        let rotate = |step| cluster.run(&["keys", "rotate", step]);
+
+        assert_fails(&rotate("switch"), "run `star keys rotate begin`");
+        rotate("begin").expect(0);
+        copy_folder(&cluster.folder(), &cluster.path().join("begun"));
+        distribute(&cluster, &load, &["a", "b"]);
+        assert_fails(&rotate("finish"), "run `star keys rotate switch`");
+        assert_fails(&rotate("switch"), "server c: it has an older copy of the key folder");
+        distribute(&cluster, &load, &["c"]);
+        cluster.keys(&["file", "app"]);
+        load.wait_for_progress();
+
+        rotate("switch").expect(0);
+        distribute(&cluster, &load, &["a", "b"]);
+        assert_fails(&rotate("finish"), "server c: it has an older copy of the key folder");
+        distribute(&cluster, &load, &["c"]);
+
+        rotate("finish").expect(0);
+        distribute(&cluster, &load, &["a", "b", "c"]);
+        cluster.keys(&["file", "app"]);
+        load.wait_for_progress();
+        load.check();
+        for status in cluster.security().values() {
+            assert!(status.issuer != old_ca && status.trusted == [status.issuer.clone()], "{status:?}");
+        }
+
+        let get = ["get", "key-0", "--timeout", "1s", "--transport", "tcp"];
+        assert_fails(&cluster.run_as(Some(&old_key), &get), "certificate");
+        let with_folder =
+            |name| cluster.run(&[&["--set", &format!("cluster.keys_directory={name}")], &get[..]].concat());
+        assert_fails(&with_folder("old"), "certificate");
+        // This copy trusts the new CA, so it is the servers that refuse.
+        let before = cluster.refused(Refusal::UnknownCertificate);
+        assert_fails(&with_folder("begun"), "UnknownCA");
+        wait_until("the refusal is counted", || cluster.refused(Refusal::UnknownCertificate) > before);
+        cluster.run_as(Some(&key), &get).expect(0);
+    }
+
+    mod timed {
+        use super::*;
+
+        #[test]
+        fn leases_hold_while_a_thousand_clients_connect_at_once() {
+            leases_hold_while_clients_connect_at_once(1000);
+        }
+    }
+}
+
+mod timed {
+    use super::*;
+
+    #[test]
+    fn leases_hold_while_a_hundred_clients_connect_at_once() {
+        leases_hold_while_clients_connect_at_once(100);
     }
 }

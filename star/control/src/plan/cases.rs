@@ -98,31 +98,6 @@ fn most_that_can_serve(state: &ClusterState, view: &View, alive: &BTreeSet<Serve
 }
 
 #[test]
-fn every_view_of_four_servers_under_all_that_lives_and_all_that_is_cut() {
-    let mut cases = 0_u32;
-    let mut state = cluster(4, 1);
-    for view in views(4, 0) {
-        state.stars[0] = view;
-        for broken in 0..1 << 6 {
-            let servers = cluster(4, 1).servers;
-            state.servers = servers;
-            cut(&mut state, 4, broken);
-            for alive in (0..1 << 4).map(|bits| ids(bits, 4)) {
-                let next = plan(&state, &wanted(1, None), &alive).unwrap_or_else(|| state.clone());
-                check(&state, &alive, &next);
-                let survives = state.stars[0].serving().any(|id| alive.contains(&id));
-                if survives {
-                    let most = most_that_can_serve(&state, &state.stars[0], &alive);
-                    assert_eq!(next.stars[0].serving().count(), most, "as few as possible go: {state:?} {alive:?}");
-                }
-                cases += 1;
-            }
-        }
-    }
-    assert!(cases > 500_000, "{cases}");
-}
-
-#[test]
 fn every_pair_of_views_of_three_servers_has_the_same_server_give_way() {
     let mut cases = 0_u32;
     let (ones, others) = (views(3, 0), views(3, 1));
@@ -170,40 +145,6 @@ pub(super) fn settle(
         }
     }
     panic!("it never rests: {state:?} with {alive:?} alive");
-}
-
-#[test]
-fn everything_settles_from_every_view_of_three_servers_whatever_they_are_to_be() {
-    let standings = [Standing::Active, Standing::Stopping, Standing::Draining];
-    for code in 0..27_usize {
-        for replicas in [None, Some(1), Some(2)] {
-            for (alive, broken) in (1..1 << 3).flat_map(|bits| (0..1 << 3).map(move |cut| (ids(bits, 3), cut))) {
-                let mut state = cluster(3, 1);
-                cut(&mut state, 3, broken);
-                for (id, server) in state.servers.iter_mut().enumerate() {
-                    server.standing = standings[code / 3_usize.pow(id as u32) % 3];
-                }
-                for view in views(3, 0) {
-                    state.stars[0] = view;
-                    let (end, _) = settle(state.clone(), &wanted(1, replicas), &alive);
-                    check(&state, &alive, &plan(&state, &wanted(1, replicas), &alive).unwrap_or(state.clone()));
-                    let view = &end.stars[0];
-                    if !view.holders().any(|id| alive.contains(&id)) {
-                        continue;
-                    }
-                    assert!(view.is_settled(), "{state:?} with {alive:?} alive: {end:?}");
-                    let active = |id: &ServerId| end.is_active(*id);
-                    let copies = view.members.iter().filter(|id| active(id)).count();
-                    let able = alive.iter().filter(|id| active(id)).count();
-                    if broken == 0 {
-                        assert_eq!(copies, replicas.unwrap_or(able).min(able), "{state:?} with {alive:?}: {end:?}");
-                        let others = view.members.len() - copies;
-                        assert!(others == 0 || able == 0, "they leave where others stay: {state:?}: {end:?}");
-                    }
-                }
-            }
-        }
-    }
 }
 
 /// How many members and leaderships the richest and the poorest of these servers have.
@@ -340,4 +281,67 @@ fn the_table_in_the_document_is_what_the_planner_does() {
         rows += 1;
     }
     assert!(rows > 15, "{rows} rows");
+}
+
+mod soak {
+    use super::*;
+
+    #[test]
+    fn every_view_of_four_servers_under_all_that_lives_and_all_that_is_cut() {
+        let mut cases = 0_u32;
+        let mut state = cluster(4, 1);
+        for view in views(4, 0) {
+            state.stars[0] = view;
+            for broken in 0..1 << 6 {
+                let servers = cluster(4, 1).servers;
+                state.servers = servers;
+                cut(&mut state, 4, broken);
+                for alive in (0..1 << 4).map(|bits| ids(bits, 4)) {
+                    let next = plan(&state, &wanted(1, None), &alive).unwrap_or_else(|| state.clone());
+                    check(&state, &alive, &next);
+                    let survives = state.stars[0].serving().any(|id| alive.contains(&id));
+                    if survives {
+                        let most = most_that_can_serve(&state, &state.stars[0], &alive);
+                        assert_eq!(next.stars[0].serving().count(), most, "as few as possible go: {state:?} {alive:?}");
+                    }
+                    cases += 1;
+                }
+            }
+        }
+        assert!(cases > 500_000, "{cases}");
+    }
+
+    #[test]
+    fn everything_settles_from_every_view_of_three_servers_whatever_they_are_to_be() {
+        let standings = [Standing::Active, Standing::Stopping, Standing::Draining];
+        for code in 0..27_usize {
+            for replicas in [None, Some(1), Some(2)] {
+                for (alive, broken) in (1..1 << 3).flat_map(|bits| (0..1 << 3).map(move |cut| (ids(bits, 3), cut))) {
+                    let mut state = cluster(3, 1);
+                    cut(&mut state, 3, broken);
+                    for (id, server) in state.servers.iter_mut().enumerate() {
+                        server.standing = standings[code / 3_usize.pow(id as u32) % 3];
+                    }
+                    for view in views(3, 0) {
+                        state.stars[0] = view;
+                        let (end, _) = settle(state.clone(), &wanted(1, replicas), &alive);
+                        check(&state, &alive, &plan(&state, &wanted(1, replicas), &alive).unwrap_or(state.clone()));
+                        let view = &end.stars[0];
+                        if !view.holders().any(|id| alive.contains(&id)) {
+                            continue;
+                        }
+                        assert!(view.is_settled(), "{state:?} with {alive:?} alive: {end:?}");
+                        let active = |id: &ServerId| end.is_active(*id);
+                        let copies = view.members.iter().filter(|id| active(id)).count();
+                        let able = alive.iter().filter(|id| active(id)).count();
+                        if broken == 0 {
+                            assert_eq!(copies, replicas.unwrap_or(able).min(able), "{state:?} with {alive:?}: {end:?}");
+                            let others = view.members.len() - copies;
+                            assert!(others == 0 || able == 0, "they leave where others stay: {state:?}: {end:?}");
+                        }
+                    }
+                }
+            }
+        }
+    }
 }

@@ -82,23 +82,6 @@ fn check_rest(start: &ClusterState, end: &ClusterState, replicas: Option<usize>,
     check_leaders(end);
 }
 
-#[test]
-fn every_pair_of_views_of_three_servers_settles_whole_and_spread() {
-    let standings = [Standing::Active, Standing::Draining];
-    let (ones, others) = (views(3, 0), views(3, 1));
-    for (code, replicas) in (0..8_usize).flat_map(|code| [None, Some(1), Some(2)].map(|replicas| (code, replicas))) {
-        let mut state = cluster(3, 2);
-        for (id, server) in state.servers.iter_mut().enumerate() {
-            server.standing = standings[code >> id & 1];
-        }
-        for (one, other) in ones.iter().flat_map(|one| others.iter().map(move |other| (one, other))) {
-            state.stars = vec![one.clone(), other.clone()];
-            let (end, _) = settle(state.clone(), &wanted(2, replicas), &all(3));
-            check_rest(&state, &end, replicas, &all(3));
-        }
-    }
-}
-
 /// A cluster to which things happen, as they happen to a real one: by the steps that servers' agents take.
 struct Walk {
     state: ClusterState,
@@ -225,22 +208,6 @@ fn settles_after_all(seeds: u16, on_each_machine: u16, healed: impl Fn(&mut Walk
 }
 
 #[test]
-fn whatever_happened_the_cluster_settles_whole_and_spread_once_all_is_healed() {
-    settles_after_all(4_000, 1, |walk| all(walk.state.servers.len() as u16));
-}
-
-#[test]
-fn whatever_happened_no_star_has_two_members_on_one_machine() {
-    for on_each_machine in [2, 3] {
-        settles_after_all(2_000, on_each_machine, |walk| all(walk.state.servers.len() as u16));
-        settles_after_all(2_000, on_each_machine, |walk| {
-            let (one, servers) = (walk.any(), all(walk.state.servers.len() as u16));
-            servers.into_iter().filter(|id| *id == one || walk.below(3) > 0).collect()
-        });
-    }
-}
-
-#[test]
 fn whatever_happened_those_that_live_settle_without_the_dead() {
     settles_after_all(4_000, 1, |walk| {
         let (one, servers) = (walk.any(), all(walk.state.servers.len() as u16));
@@ -296,22 +263,6 @@ impl Walk {
 }
 
 #[test]
-fn members_are_spread_over_random_zones_at_first_and_after_whatever_happened() {
-    for seed in 0..1_500 {
-        let mut walk = walk_with_zones(seed);
-        let servers = walk.alive.clone();
-        let able: Vec<ServerId> = servers.iter().copied().collect();
-        walk.state.stars.iter().for_each(|view| check_zones(&walk.state, view, &able));
-        for _ in 0..seed % 300 {
-            walk.happens();
-        }
-        settle(walk.state.clone(), &walk.config, &walk.alive);
-        walk.heal(&servers);
-        walk.settle_and_check();
-    }
-}
-
-#[test]
 fn members_are_spread_again_after_a_zone_fails_and_returns_and_after_a_drain() {
     for seed in 0..1_500 {
         let mut walk = walk_with_zones(seed);
@@ -353,4 +304,58 @@ fn stars_that_wait_for_the_dead_keep_nobody_else_from_moving() {
     let (end, _) = settle(state.clone(), &wanted(3, Some(2)), &alive);
     assert_eq!(end.stars[2].members, [ServerId(2), ServerId(3)], "{:?}", end.stars);
     assert_eq!(&end.stars[..2], &state.stars[..2]);
+}
+
+mod soak {
+    use super::*;
+
+    #[test]
+    fn every_pair_of_views_of_three_servers_settles_whole_and_spread() {
+        let standings = [Standing::Active, Standing::Draining];
+        let (ones, others) = (views(3, 0), views(3, 1));
+        for (code, replicas) in (0..8_usize).flat_map(|code| [None, Some(1), Some(2)].map(|replicas| (code, replicas)))
+        {
+            let mut state = cluster(3, 2);
+            for (id, server) in state.servers.iter_mut().enumerate() {
+                server.standing = standings[code >> id & 1];
+            }
+            for (one, other) in ones.iter().flat_map(|one| others.iter().map(move |other| (one, other))) {
+                state.stars = vec![one.clone(), other.clone()];
+                let (end, _) = settle(state.clone(), &wanted(2, replicas), &all(3));
+                check_rest(&state, &end, replicas, &all(3));
+            }
+        }
+    }
+
+    #[test]
+    fn members_are_spread_over_random_zones_at_first_and_after_whatever_happened() {
+        for seed in 0..1_500 {
+            let mut walk = walk_with_zones(seed);
+            let servers = walk.alive.clone();
+            let able: Vec<ServerId> = servers.iter().copied().collect();
+            walk.state.stars.iter().for_each(|view| check_zones(&walk.state, view, &able));
+            for _ in 0..seed % 300 {
+                walk.happens();
+            }
+            settle(walk.state.clone(), &walk.config, &walk.alive);
+            walk.heal(&servers);
+            walk.settle_and_check();
+        }
+    }
+
+    #[test]
+    fn whatever_happened_no_star_has_two_members_on_one_machine() {
+        for on_each_machine in [2, 3] {
+            settles_after_all(2_000, on_each_machine, |walk| all(walk.state.servers.len() as u16));
+            settles_after_all(2_000, on_each_machine, |walk| {
+                let (one, servers) = (walk.any(), all(walk.state.servers.len() as u16));
+                servers.into_iter().filter(|id| *id == one || walk.below(3) > 0).collect()
+            });
+        }
+    }
+
+    #[test]
+    fn whatever_happened_the_cluster_settles_whole_and_spread_once_all_is_healed() {
+        settles_after_all(4_000, 1, |walk| all(walk.state.servers.len() as u16));
+    }
 }

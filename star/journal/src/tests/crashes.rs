@@ -288,35 +288,6 @@ fn a_server_continues_after_a_crash_at_any_call_and_survives_the_next() {
     }
 }
 
-#[test]
-fn an_error_at_any_call_loses_nothing_and_looks_like_no_damage() {
-    // Most of the time goes to the engine's pauses between attempts.
-    const THREADS: usize = 32;
-    for (name, scenario) in SERVERS {
-        let calls = record(scenario, None).state().calls;
-        let inject = move |call: u64, error: usize| {
-            let fs = SimFs::new();
-            fs.state().fault = Some((call, error));
-            scenario(&fs);
-            let history = std::mem::take(&mut fs.state().history);
-            let soon_after = history.iter().filter(|(calls, ..)| *calls >= call).step_by(3).take(6);
-            for (calls, image, check) in soon_after.chain(history.last()) {
-                let checked = check(&image.crash(Crash::Nothing));
-                checked
-                    .unwrap_or_else(|why| panic!("{name}: error {error} at call {call}, crash after {calls}: {why}"));
-            }
-        };
-        std::thread::scope(|scope| {
-            for first in 1..=THREADS as u64 {
-                scope.spawn(move || {
-                    (first..=calls).step_by(THREADS).for_each(|call| (0..2).for_each(|error| inject(call, error)));
-                });
-            }
-        });
-        println!("{name}: {} errors", 2 * calls);
-    }
-}
-
 /// Returns the places in the engine's source that sync a file or a directory.
 ///
 /// A key index cannot run on the simulated file system, because its library calls the real one. It has [its own test](super::index_crashes).
@@ -357,5 +328,39 @@ fn the_crash_test_fails_without_any_one_sync() {
             "{site:?}: {:.100}",
             failure.unwrap_or_else(|| panic!("no crash notices that the sync at {site:?} is missing"))
         );
+    }
+}
+
+mod soak {
+    use super::*;
+
+    #[test]
+    fn an_error_at_any_call_loses_nothing_and_looks_like_no_damage() {
+        // Most of the time goes to the engine's pauses between attempts.
+        const THREADS: usize = 32;
+        for (name, scenario) in SERVERS {
+            let calls = record(scenario, None).state().calls;
+            let inject = move |call: u64, error: usize| {
+                let fs = SimFs::new();
+                fs.state().fault = Some((call, error));
+                scenario(&fs);
+                let history = std::mem::take(&mut fs.state().history);
+                let soon_after = history.iter().filter(|(calls, ..)| *calls >= call).step_by(3).take(6);
+                for (calls, image, check) in soon_after.chain(history.last()) {
+                    let checked = check(&image.crash(Crash::Nothing));
+                    checked.unwrap_or_else(|why| {
+                        panic!("{name}: error {error} at call {call}, crash after {calls}: {why}")
+                    });
+                }
+            };
+            std::thread::scope(|scope| {
+                for first in 1..=THREADS as u64 {
+                    scope.spawn(move || {
+                        (first..=calls).step_by(THREADS).for_each(|call| (0..2).for_each(|error| inject(call, error)));
+                    });
+                }
+            });
+            println!("{name}: {} errors", 2 * calls);
+        }
     }
 }

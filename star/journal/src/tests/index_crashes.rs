@@ -132,11 +132,16 @@ fn under_strace_a_crash_at_any_call_loses_no_key_and_needs_each_kind_of_sync() {
     }
 }
 
-#[test]
-#[cfg(debug_assertions)]
-fn under_strace_the_crash_test_finds_early_removals_and_early_snapshots() {
-    for bug in ["index-removed-before-snapshot", "index-copied-tables-removed", "index-repair-overwrites-snapshot"] {
-        let failure = crash_everywhere(record(bug).iter(), &mut Opened::new()).err();
-        println!("{bug}: {}", failure.unwrap_or_else(|| panic!("no crash notices {bug}")));
+mod soak {
+    use super::*;
+
+    #[test]
+    #[cfg(debug_assertions)]
+    fn under_strace_the_crash_test_finds_early_removals_and_early_snapshots() {
+        for bug in ["index-removed-before-snapshot", "index-copied-tables-removed", "index-repair-overwrites-snapshot"]
+        {
+            let failure = crash_everywhere(record(bug).iter(), &mut Opened::new()).err();
+            println!("{bug}: {}", failure.unwrap_or_else(|| panic!("no crash notices {bug}")));
+        }
     }
 }

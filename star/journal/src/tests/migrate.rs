@@ -184,22 +184,6 @@ fn the_crash_test_finds_old_files_that_are_removed_too_early() {
 }
 
 #[test]
-fn an_error_at_any_call_of_the_conversion_loses_nothing() {
-    let (sound, promise) = journal_with_old_files();
-    for call in 1.. {
-        let fs = sound.crash(Crash::Kill);
-        fs.state().fault = Some((call, 0));
-        let engine = open(&fs).and_then(|journal| journal.start(2, Vec::new(), |_| {}));
-        let is_done = !fs.state().has_injected();
-        check_interrupted(&fs.crash(Crash::Random(call << 32)), promise)
-            .unwrap_or_else(|why| panic!("call {call}: {why}"));
-        if is_done {
-            return assert!(engine.is_ok());
-        }
-    }
-}
-
-#[test]
 fn a_kill_while_an_unsynced_log_of_format_2_is_converted_leaves_no_doubt_of_its_end() {
     let fs = old_journal(b'2', BLOCK);
     fs.edit(&path("unsynced"), |file| *file = b"boot 0".to_vec());
@@ -229,4 +213,24 @@ fn an_old_journal_is_read_and_copied_without_a_change_and_takes_writes_after_a_s
     let mut machine = Machine { fs, promise };
     run(machine.start(None), false, |server| server.write(3));
     assert_eq!(machine.promise.check(&machine.fs), Ok(()));
+}
+
+mod soak {
+    use super::*;
+
+    #[test]
+    fn an_error_at_any_call_of_the_conversion_loses_nothing() {
+        let (sound, promise) = journal_with_old_files();
+        for call in 1.. {
+            let fs = sound.crash(Crash::Kill);
+            fs.state().fault = Some((call, 0));
+            let engine = open(&fs).and_then(|journal| journal.start(2, Vec::new(), |_| {}));
+            let is_done = !fs.state().has_injected();
+            check_interrupted(&fs.crash(Crash::Random(call << 32)), promise)
+                .unwrap_or_else(|why| panic!("call {call}: {why}"));
+            if is_done {
+                return assert!(engine.is_ok());
+            }
+        }
+    }
 }

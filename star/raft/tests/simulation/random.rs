@@ -72,11 +72,6 @@ fn repair(world: &mut World) {
     }
 }
 
-#[test]
-fn a_connected_majority_serves_and_all_recover_from_any_faults() {
-    for_each_seed(0..6, survive_faults);
-}
-
 /// With this seed, a member stalls for seconds, leads again, and then becomes unreachable.
 #[test]
 fn an_earlier_stall_of_the_leader_does_not_delay_its_step_down() {
@@ -127,4 +122,13 @@ fn a_long_lease_outlasts_an_overloaded_machine() {
         assert_eq!(world.leases_lost(), 0);
         assert!(world.history.lock().writes.len() > 30);
     });
+}
+
+mod scalable {
+    use super::*;
+
+    #[test]
+    fn a_connected_majority_serves_and_all_recover_from_any_faults() {
+        for_each_seed(0..6, survive_faults);
+    }
 }

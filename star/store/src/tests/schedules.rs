@@ -278,21 +278,25 @@ fn a_pin_that_ended_lets_go_of_nothing_unread() {
     });
 }
 
-/// The limit of one lease is never taken for another's, also where two facts have the same limit.
-#[test]
-fn a_lease_goes_with_its_own_limit() {
-    let leases = [Time(1), Time(2)];
-    loom::model(move || {
-        let model = Model::new();
-        lease_clock::replace(&*model, leases[0], 10);
-        let writer = Arc::clone(&model);
-        let writer = thread::spawn(move || {
-            lease_clock::replace(&*writer, leases[1], 20);
-            lease_clock::replace(&*writer, leases[0], 10);
+mod scalable {
+    use super::*;
+
+    /// The limit of one lease is never taken for another's, also where two facts have the same limit.
+    #[test]
+    fn a_lease_goes_with_its_own_limit() {
+        let leases = [Time(1), Time(2)];
+        loom::model(move || {
+            let model = Model::new();
+            lease_clock::replace(&*model, leases[0], 10);
+            let writer = Arc::clone(&model);
+            let writer = thread::spawn(move || {
+                lease_clock::replace(&*writer, leases[1], 20);
+                lease_clock::replace(&*writer, leases[0], 10);
+            });
+            let limits = leases.map(|until| lease_clock::limit_of(&*model, until));
+            assert!(limits[0].is_none_or(|limit| limit == 10), "{limits:?}");
+            assert!(limits[1].is_none_or(|limit| limit == 20), "{limits:?}");
+            writer.join().unwrap();
         });
-        let limits = leases.map(|until| lease_clock::limit_of(&*model, until));
-        assert!(limits[0].is_none_or(|limit| limit == 10), "{limits:?}");
-        assert!(limits[1].is_none_or(|limit| limit == 20), "{limits:?}");
-        writer.join().unwrap();
-    });
+    }
 }

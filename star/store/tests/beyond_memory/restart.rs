@@ -30,38 +30,6 @@ fn fill_up(server: &mut Server, next: &mut u64, bytes: usize) {
 }
 
 #[test]
-fn a_store_that_is_filled_and_churned_always_starts_again() {
-    let mut grown = 0;
-    for seed in 0..12 {
-        let pick = |salt: u64, count: u64| mix(seed * 1_000 + salt) % count;
-        let entries_max = [None, Some(1_024), Some(4_096)][pick(0, 3) as usize];
-        let commit_lag = [0, 50, 3_000][pick(1, 3) as usize];
-        let mut server = Stopped::new(Settings { entries_max, commit_lag, ..SMALL }).start();
-        let file_bytes = server.store.file_bytes();
-        let mut next = 0;
-        for round in 0..4 {
-            for number in 0..pick(10 + round, 100) {
-                server.try_set(&format!("large-{number}"), next + 1, 9_000);
-            }
-            fill_up(&mut server, &mut next, [10, 150, 400, 900][pick(20 + round, 4) as usize]);
-            let keys: Vec<String> = server.state.known.keys().cloned().collect();
-            // Emptying some stars lets the others grow, so that snapshots of different moments exceed the store.
-            let is_deleted = |key: &&String| match pick(30 + round, 2) {
-                0 => u64::from(Key::new(key.as_str()).star(STARS).0) % 2 == round % 2,
-                _ => Key::new(key.as_str()).hash().is_multiple_of(3),
-            };
-            keys.iter().filter(is_deleted).for_each(|key| server.delete(key));
-            fill_up(&mut server, &mut next, [10, 150, 400, 900][pick(40 + round, 4) as usize]);
-            server = server.stop().start();
-            grown += usize::from(server.store.file_bytes() > file_bytes);
-            assert_eq!(server.store.usage().capacity_bytes, SMALL.capacity_bytes, "seed {seed}");
-            server.read_all();
-        }
-    }
-    assert!(grown > 0, "no replay needed more than the run");
-}
-
-#[test]
 fn a_store_with_a_smaller_share_starts_and_refuses_writes_until_it_fits() {
     let mut server = Stopped::new(Settings { capacity_bytes: 4 << 20, ..SMALL }).start();
     fill_up(&mut server, &mut 0, 500);
@@ -75,4 +43,40 @@ fn a_store_with_a_smaller_share_starts_and_refuses_writes_until_it_fits() {
     fill_up(&mut server, &mut 1_000_000, 500);
     let used_bytes = server.store.usage().used_bytes;
     assert!(used_bytes.abs_diff(SMALL.capacity_bytes) < 1_000, "{used_bytes}");
+}
+
+mod soak {
+    use super::*;
+
+    #[test]
+    fn a_store_that_is_filled_and_churned_always_starts_again() {
+        let mut grown = 0;
+        for seed in 0..12 {
+            let pick = |salt: u64, count: u64| mix(seed * 1_000 + salt) % count;
+            let entries_max = [None, Some(1_024), Some(4_096)][pick(0, 3) as usize];
+            let commit_lag = [0, 50, 3_000][pick(1, 3) as usize];
+            let mut server = Stopped::new(Settings { entries_max, commit_lag, ..SMALL }).start();
+            let file_bytes = server.store.file_bytes();
+            let mut next = 0;
+            for round in 0..4 {
+                for number in 0..pick(10 + round, 100) {
+                    server.try_set(&format!("large-{number}"), next + 1, 9_000);
+                }
+                fill_up(&mut server, &mut next, [10, 150, 400, 900][pick(20 + round, 4) as usize]);
+                let keys: Vec<String> = server.state.known.keys().cloned().collect();
+                // Emptying some stars lets the others grow, so that snapshots of different moments exceed the store.
+                let is_deleted = |key: &&String| match pick(30 + round, 2) {
+                    0 => u64::from(Key::new(key.as_str()).star(STARS).0) % 2 == round % 2,
+                    _ => Key::new(key.as_str()).hash().is_multiple_of(3),
+                };
+                keys.iter().filter(is_deleted).for_each(|key| server.delete(key));
+                fill_up(&mut server, &mut next, [10, 150, 400, 900][pick(40 + round, 4) as usize]);
+                server = server.stop().start();
+                grown += usize::from(server.store.file_bytes() > file_bytes);
+                assert_eq!(server.store.usage().capacity_bytes, SMALL.capacity_bytes, "seed {seed}");
+                server.read_all();
+            }
+        }
+        assert!(grown > 0, "no replay needed more than the run");
+    }
 }

@@ -287,26 +287,6 @@ fn a_running_server_notices_a_removed_table_without_a_read() {
 }
 
 #[test]
-fn no_single_byte_of_a_table_keeps_a_tool_from_opening_its_index() {
-    let (stopped, tables) = with_overlapping_tables();
-    let intact = Salvaged::read(&stopped).unwrap();
-    for table in &tables {
-        // The header, the block index, the filter and the metadata are at the end.
-        let bytes = table.metadata().unwrap().len();
-        for offset in (bytes.saturating_sub(4_000)..bytes).step_by(97) {
-            flip_bit(table, offset);
-            Salvaged::read(&stopped).unwrap_or_else(|| panic!("{table:?} at {offset}")).count_losses(&intact);
-            let (journal, _) = Journal::open_to_read(&stopped.journal_path(), &[]).unwrap();
-            let (index, _) = journal.indexes().next().unwrap();
-            let number: u64 = table.file_name().unwrap().to_str().unwrap().parse().unwrap();
-            let is_named = index.verify_tables().unwrap() == [number];
-            assert!(is_named || journal.damage()[0].what.contains(&format!("tables/{number} ")));
-            flip_bit(table, offset);
-        }
-    }
-}
-
-#[test]
 fn salvage_reads_the_rest_of_an_index_whose_tables_are_all_truncated() {
     let (stopped, tables) = with_overlapping_tables();
     let intact = Salvaged::read(&stopped).unwrap();
@@ -344,4 +324,28 @@ fn an_index_of_a_newer_format_is_refused_before_any_index_is_changed() {
     assert!(matches!(opened, Err(JournalError::NewerFormat { .. })));
     assert!(matches!(Journal::open_to_read(&stopped.journal_path(), &[]), Err(JournalError::NewerFormat { .. })));
     assert!(unused.iter().all(|table| table.exists()));
+}
+
+mod soak {
+    use super::*;
+
+    #[test]
+    fn no_single_byte_of_a_table_keeps_a_tool_from_opening_its_index() {
+        let (stopped, tables) = with_overlapping_tables();
+        let intact = Salvaged::read(&stopped).unwrap();
+        for table in &tables {
+            // The header, the block index, the filter and the metadata are at the end.
+            let bytes = table.metadata().unwrap().len();
+            for offset in (bytes.saturating_sub(4_000)..bytes).step_by(97) {
+                flip_bit(table, offset);
+                Salvaged::read(&stopped).unwrap_or_else(|| panic!("{table:?} at {offset}")).count_losses(&intact);
+                let (journal, _) = Journal::open_to_read(&stopped.journal_path(), &[]).unwrap();
+                let (index, _) = journal.indexes().next().unwrap();
+                let number: u64 = table.file_name().unwrap().to_str().unwrap().parse().unwrap();
+                let is_named = index.verify_tables().unwrap() == [number];
+                assert!(is_named || journal.damage()[0].what.contains(&format!("tables/{number} ")));
+                flip_bit(table, offset);
+            }
+        }
+    }
 }
