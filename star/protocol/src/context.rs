@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use star_core::{
     ClusterState, View,
     admission::refuse_overload,
@@ -14,7 +15,7 @@ use star_core::{
         lists::Lists,
         requests::{Asker, NewWrite, charged_bytes},
     },
-    store::{Entry, Store, prelude::*},
+    store::{Entry, Modified, Store, prelude::*},
     time::Time,
 };
 
@@ -23,13 +24,10 @@ use super::{
     commit_order::Barriers,
     commit_progress::CommitProgress,
     config::NodeConfig,
-    idle::Activity,
     invariants::Violation,
     journal::Journal,
     message::{Message, Operation, WriteHead},
-    moved::Drops,
-    node::StarNode,
-    objects::{Arrived, WallClock},
+    objects::WallClock,
     overload::OverloadDetector,
     peer_batch::PeerBatches,
     probes::Probes,
@@ -37,8 +35,9 @@ use super::{
     replica::Replica,
     scrub::ScrubTurn,
     slow::SlowLinks,
+    space::Allowance,
     status::Counters,
-    write_queue::WriteQueue,
+    write_queue::{QueuedWrite, WriteQueue},
 };
 
 /// The types of a server's store and of the sink for its messages and replies.
@@ -111,8 +110,6 @@ pub(crate) struct Shared {
     pub(crate) progress: CommitProgress,
     pub(crate) probes: Probes,
     pub(crate) scrub_turn: ScrubTurn,
-    /// The end of the current second of test writes, and their number in it.
-    pub(crate) test_writes: (Time, u16),
     /// How fast this server takes over objects.
     pub(crate) copy_pace: CopyPace,
     pub(crate) large_parts: LargePartQueue,
@@ -121,8 +118,6 @@ pub(crate) struct Shared {
     /// Bytes of the responses that are being assembled from chunks.
     pub(crate) assembling_bytes: usize,
     pub(crate) wall_clock: WallClock,
-    /// Writes with a lifetime that wait for the clocks of other members.
-    pub(crate) awaiting_clocks: Vec<Arrived>,
     /// Lists of keys.
     pub(crate) lists: Lists,
     /// The latest state of the cluster.
@@ -138,8 +133,6 @@ pub(crate) struct Shared {
     pub(crate) violation: Option<Box<Violation>>,
     /// Where the background repair of damaged values is.
     pub(crate) repair_pass: RepairPass,
-    pub(crate) drops: Drops,
-    pub(crate) activity: Activity,
     /// What was done so far, for people.
     pub(crate) counters: Counters,
 }
@@ -178,7 +171,24 @@ impl Shared {
     }
 }
 
-impl<I: Io> Context<'_, I> {
+impl<'a, I: Io> Context<'a, I> {
+    #[inline]
+    pub(crate) fn new(
+        config: &'a NodeConfig,
+        store: &'a mut I::Store,
+        shared: &'a mut Shared,
+        effects: &'a mut I::Effects,
+    ) -> Self {
+        Self { now: shared.now, config, store, effects, shared }
+    }
+
+    /// Returns a replica for a step, after which the end of the turn looks at it.
+    #[inline]
+    pub(crate) fn touch<'r>(&mut self, replica: &'r mut Replica) -> &'r mut Replica {
+        replica.touch(self.shared);
+        replica
+    }
+
     /// This server.
     pub(crate) fn me(&self) -> ServerId {
         self.config.me
@@ -188,6 +198,11 @@ impl<I: Io> Context<'_, I> {
     #[inline]
     pub(crate) fn facts<'f>(&'f self, star: StarId, view: &'f View, committed: Seq) -> Facts<'f, I::Store> {
         Facts { now: self.now, config: self.config, store: self.store, shared: self.shared, star, view, committed }
+    }
+
+    /// Returns what may be read of a replica that is not borrowed otherwise.
+    pub(crate) fn facts_of<'f>(&'f self, replica: &'f Replica) -> Facts<'f, I::Store> {
+        self.facts(replica.star, &replica.view, replica.order.committed())
     }
 
     /// Whether this server may answer reads now.
@@ -218,27 +233,50 @@ impl<I: Io> Context<'_, I> {
         asker.answer(self.effects, &mut self.shared.gathers, &body, value);
         true
     }
-}
 
-impl<S: Store> StarNode<S> {
-    /// A replica, and the rest of the server around it.
-    #[inline]
-    pub(crate) fn parts<'a, E: Effects<Message>>(
-        &'a mut self,
-        star: usize,
-        effects: &'a mut E,
-    ) -> (&'a mut Replica, Context<'a, (S, E)>) {
-        let Self { config, shared, store, replicas, .. } = self;
-        let now = shared.now;
-        let replica = &mut replicas[star];
-        replica.touch(shared);
-        (replica, Context { now, config, store, effects, shared })
+    /// Keeps a peer's probe until the journal has synced what it has now.
+    pub(crate) fn on_probe(&mut self, from: ServerId, sent: Time, sees_delay: bool, payload_bytes: usize) {
+        let Shared { probes, journal, cluster, .. } = &mut *self.shared;
+        if sees_delay {
+            probes.on_peer_delayed(self.now);
+        }
+        // A demoted server gets no writes, so its disk would seem to have recovered.
+        let is_demoted = cluster.as_ref().is_some_and(|cluster| cluster.is_demoted(self.config.me));
+        if is_demoted && probes.has_replied_to_all() && self.store.disk_trouble().is_none() {
+            journal.force_batch(self.config.incarnation);
+        }
+        probes.enqueue(self.now, from, sent, journal.last_batch(), payload_bytes);
     }
 
-    /// Returns what a part of a replica may read.
-    pub(crate) fn facts<'a>(&'a self, replica: &'a Replica) -> Facts<'a, S> {
-        let Self { config, shared, store, .. } = self;
-        let Replica { star, view, order, .. } = replica;
-        Facts { now: shared.now, config, store, shared, star: *star, view, committed: order.committed() }
+    /// Returns whether a write fits this server's share of the values that a store can hold uncommitted.
+    ///
+    /// The shares add up to half: dirty marks need space too, and an origin may send its next writes before a member has seen the last
+    /// ones commit.
+    #[inline]
+    pub(crate) fn has_share_for(&self, write: &NewWrite) -> bool {
+        let servers = self.shared.cluster.as_ref().map_or(1, |cluster| cluster.servers.len() as u64);
+        let own = self.shared.own.values;
+        own == 0
+            || (own + 1) * 2 * servers <= self.shared.write_queue.placed_values_max(self.store)
+            || write.operation == Operation::Delete
+    }
+
+    /// Returns whether a new write must go to [`Self::enqueue`].
+    #[inline]
+    pub(crate) fn must_queue(&self, write: &NewWrite) -> bool {
+        !self.shared.write_queue.is_empty() || !self.has_share_for(write)
+    }
+
+    /// Queues a write. A full queue refuses it, unless it is part of a request that was admitted as a whole.
+    #[cold]
+    pub(crate) fn enqueue(&mut self, asker: Asker, mut write: NewWrite, allowance: Allowance, modified: Modified) {
+        if !write.is_admitted
+            && let Some(refusal) = self.shared.write_queue.refuse_if_full(self.config, self.store)
+        {
+            return self.reject_write(asker, &write, &refusal);
+        }
+        // The value is a slice of a connection's buffer, and would keep all of that allocated.
+        write.value = Bytes::copy_from_slice(&write.value);
+        self.shared.write_queue.push(QueuedWrite { asker, write, allowance, modified, since: self.now });
     }
 }

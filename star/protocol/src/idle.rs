@@ -11,9 +11,11 @@ use star_core::{
 };
 
 use crate::{
+    config::NodeConfig,
+    context::Shared,
     journal::Attachment,
     message::{Body, Message},
-    node::{Control, StarNode},
+    node::Control,
     replica::Replica,
 };
 
@@ -38,51 +40,56 @@ fn is_routine(input: &Input<Message, Control>) -> bool {
     }
 }
 
-impl<S: Store> StarNode<S> {
-    pub(crate) fn is_quiet(&self) -> bool {
-        self.shared.activity.quiet_since.is_some_and(|since| self.shared.now.since(since) >= IDLE_AFTER)
+impl Activity {
+    pub(crate) fn is_quiet(&self, now: Time) -> bool {
+        self.quiet_since.is_some_and(|since| now.since(since) >= IDLE_AFTER)
     }
 
     /// Records an input before it is handled.
     #[inline]
-    pub(crate) fn record_activity(&mut self, input: &Input<Message, Control>) {
-        if self.shared.activity.quiet_since.is_some() && !is_routine(input) {
-            self.end_quiet_time();
+    pub(crate) fn record(&mut self, now: Time, input: &Input<Message, Control>, replicas: &mut [Replica]) {
+        if self.quiet_since.is_some() && !is_routine(input) {
+            self.end_quiet_time(now, replicas);
         }
     }
 
     #[cold]
-    fn end_quiet_time(&mut self) {
-        if self.is_quiet() {
+    fn end_quiet_time(&mut self, now: Time, replicas: &mut [Replica]) {
+        if self.is_quiet(now) {
             // These timers count from the last tick without work, so skipped ticks would cause an early retransmission.
-            self.replicas.iter_mut().for_each(|replica| replica.progress.touch(self.shared.now));
+            replicas.iter_mut().for_each(|replica| replica.progress.touch(now));
         }
-        self.shared.activity.quiet_since = None;
+        self.quiet_since = None;
     }
 
-    /// Looks for work that needs further ticks. Runs at the end of each tick.
-    pub(crate) fn review_activity(&mut self) {
-        let now = self.shared.now;
-        let committed = self.shared.counters.committed;
-        let has_work = std::mem::replace(&mut self.shared.activity.committed, committed) != committed
-            || !self.has_lease(now)
-            || !self.shared.awaiting_clocks.is_empty()
-            || !self.shared.lists.is_empty()
-            || self.shared.probes.are_running(now)
-            || self.replicas.iter().any(|replica| self.needs_ticks(replica));
-        let quiet_since = &mut self.shared.activity.quiet_since;
-        *quiet_since = (!has_work).then(|| quiet_since.unwrap_or(now));
+    /// Looks for work that needs further ticks, such as `has_requests` that wait. Runs at the end of each tick.
+    pub(crate) fn review(
+        &mut self,
+        config: &NodeConfig,
+        store: &impl Store,
+        shared: &Shared,
+        replicas: &[Replica],
+        has_requests: bool,
+    ) {
+        let now = shared.now;
+        let committed = shared.counters.committed;
+        let next_tick_ms = || shared.wall_clock.time(now + IDLE_TICK, config).reached_ms;
+        let has_work = std::mem::replace(&mut self.committed, committed) != committed
+            || now >= shared.lease_until
+            || has_requests
+            || shared.probes.are_running(now)
+            || replicas.iter().any(|replica| needs_ticks(replica, store, next_tick_ms));
+        self.quiet_since = (!has_work).then(|| self.quiet_since.unwrap_or(now));
     }
+}
 
-    fn needs_ticks(&self, replica: &Replica) -> bool {
-        let catalog = self.store.catalog(replica.star);
-        let next_tick_ms = || self.cluster_time(self.shared.now + IDLE_TICK).reached_ms;
-        !replica.is_idle()
-            || !replica.view.is_settled()
-            || replica.view.is_lost()
-            || replica.moved.is_removing()
-            || matches!(replica.disk.attachment, Attachment::Requested(_) | Attachment::Snapshotting)
-            || replica.disk.value_repairs.running().next().is_some()
-            || (replica.view.is_leader() && catalog.has_deadlines() && catalog.due(next_tick_ms()).next().is_some())
-    }
+fn needs_ticks(replica: &Replica, store: &impl Store, next_tick_ms: impl Fn() -> u64) -> bool {
+    let catalog = store.catalog(replica.star);
+    !replica.is_idle()
+        || !replica.view.is_settled()
+        || replica.view.is_lost()
+        || replica.moved.is_removing()
+        || matches!(replica.disk.attachment, Attachment::Requested(_) | Attachment::Snapshotting)
+        || replica.disk.value_repairs.running().next().is_some()
+        || (replica.view.is_leader() && catalog.has_deadlines() && catalog.due(next_tick_ms()).next().is_some())
 }

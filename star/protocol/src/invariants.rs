@@ -14,9 +14,8 @@ use star_core::{
 pub(crate) use self::runtime::Watermarks;
 pub use self::runtime::{Invariant, Violation};
 use super::{
-    context::OwnWrites,
+    context::{OwnWrites, Shared},
     message::{Remembered, Stamp},
-    node::StarNode,
     replica::Replica,
 };
 
@@ -125,25 +124,18 @@ impl Replica {
     }
 }
 
-impl<S: Store> StarNode<S> {
-    /// What is wrong with this server, if anything.
-    pub fn check(&self) -> Result<(), String> {
-        let mut held = OwnWrites::default();
-        let writes = self.replicas.iter().flat_map(|one| one.buffer.values());
-        writes.filter(|write| write.is_own).for_each(|write| held.add(&write.head));
-        if held != self.shared.own {
-            return Err(format!(
-                "buffer accounting: {held:?} are in flight, but the counters are {:?}",
-                self.shared.own
-            ));
-        }
-        let held: usize = self.replicas.iter().map(|replica| replica.reads.disk.assembling_bytes()).sum();
-        let counted = self.shared.assembling_bytes;
-        if held != counted {
-            return Err(format!("{held} bytes of responses are being assembled, but the counter is {counted}"));
-        }
-        self.replicas.iter().try_for_each(|replica| replica.check(&self.store))?;
-        // Last, so that the checks above, which say more, describe what they also find.
-        self.violation().map_or(Ok(()), |violation| Err(violation.to_string()))
+/// Checks the counters of a server against its replicas.
+pub(crate) fn check_counters(shared: &Shared, replicas: &[Replica]) -> Result<(), String> {
+    let mut held = OwnWrites::default();
+    let writes = replicas.iter().flat_map(|one| one.buffer.values());
+    writes.filter(|write| write.is_own).for_each(|write| held.add(&write.head));
+    if held != shared.own {
+        return Err(format!("buffer accounting: {held:?} are in flight, but the counters are {:?}", shared.own));
     }
+    let held: usize = replicas.iter().map(|replica| replica.reads.disk.assembling_bytes()).sum();
+    let counted = shared.assembling_bytes;
+    if held != counted {
+        return Err(format!("{held} bytes of responses are being assembled, but the counter is {counted}"));
+    }
+    Ok(())
 }

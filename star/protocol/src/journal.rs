@@ -2,32 +2,30 @@
 //!
 //! Each change of a replica that other servers may rely on becomes a [`Record`]. At the end of a turn its records go to the store's journal
 //! as one batch (`write_journal`). The server acknowledges them when the journal has synced that batch ([`Replica::on_synced`]).
-//! [`StarNode::recover`] replays the records, with the same functions that made the changes.
+//! [`Recovery`] replays the records, with the same functions that made the changes.
 //!
 //! A restarted server never acts in an epoch of an earlier incarnation. Its replicas recover with views that have no members, and wait for
 //! epochs that begin with the new incarnation. `DESIGN/recovery.md` explains why that is safe.
 
-use std::{
-    borrow::Cow,
-    collections::{BTreeSet, VecDeque},
-};
+use std::{borrow::Cow, collections::VecDeque, time::Duration};
 
 use star_core::{
-    ClusterState, View,
+    ClusterState,
     ids::{Epoch, Incarnation, Seq, ServerId, StarId},
     message::ResponseBody,
-    protocol::{Effects, Protocol, Token},
+    protocol::{Effects, Token},
     store::{REFERENCED_BYTES_MIN, Store},
     time::Time,
 };
 
 pub(crate) use self::{
     attachment::Attachment,
-    damaged_snapshot::DamagedSnapshot,
+    damaged_snapshot::{DamagedSnapshot, salvage_snapshot},
     position::Tally,
+    recover::Recovery,
     references::{CopiedValues, publish_reference},
     salvaged_entries::{Path, SalvagedEntries, SalvagedEntry},
-    snapshot::State,
+    snapshot::{State, start_snapshot},
     snapshot_merge::{Correction, Known, Latest, MergedSnapshots},
 };
 pub use self::{
@@ -45,10 +43,12 @@ use super::{
     config::NodeConfig,
     context::{Context, Io},
     message::{Message, Stamp},
-    node::StarNode,
     record::{Records, encode, fits},
     replica::{Buffered, Durability, Replica},
 };
+
+/// The least time between two checkpoints.
+const CHECKPOINT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The journal's write buffer: the records of the current turn.
 #[derive(Debug, Default)]
@@ -61,16 +61,30 @@ pub(crate) struct Journal {
     /// The number of the current turn, which is also the number of its batch.
     pub(crate) turn: u64,
     /// Whether a tick has occurred since the committed seqs were last recorded.
-    pub(crate) may_record_committed: bool,
+    may_record_committed: bool,
     /// Whether it is still undecided, for some star, if it resumes from this journal.
     pub(crate) is_in_doubt: bool,
     positions: Positions,
+    /// When the last checkpoint was made, and after which turn.
+    checkpoint: (Time, u64),
     /// The incarnations that this journal continues, until the server has registered. Each batch repeats them, because one gap can
     /// hide all batches of the incarnation that the control plane knows.
     earlier: Vec<Incarnation>,
 }
 
 impl Journal {
+    /// Starts to write records, if the settings ask for a journal. See [`Self::earlier`].
+    pub(crate) fn new(config: &NodeConfig, earlier: &[Incarnation]) -> Self {
+        let mut journal = Self { is_on: config.is_durable, turn: 1, earlier: earlier.to_vec(), ..Self::default() };
+        journal.add(&Record::Run(config.incarnation), &[]);
+        journal
+    }
+
+    #[inline]
+    pub(crate) fn is_on(&self) -> bool {
+        self.is_on
+    }
+
     fn add(&mut self, record: &Record<'_>, value: &[u8]) {
         if self.is_on {
             self.count += 1;
@@ -126,6 +140,67 @@ impl Journal {
             self.add(&Record::Run(self.earlier[at]), &[]);
         }
         self.add(&Record::Positions(incarnation, positions.into()), &[]);
+    }
+
+    /// Records the committed seqs, at most once in a tick.
+    #[inline]
+    pub(crate) fn record_commits(&mut self, replicas: &mut [Replica]) {
+        // The committed seq alone is not worth a sync, for which the next write would have to wait.
+        if !self.records.is_empty() && std::mem::take(&mut self.may_record_committed) {
+            replicas.iter_mut().for_each(|replica| replica.journal_committed(self));
+        }
+    }
+
+    /// Records the commits of writes with references, even on an idle server. From then on, damage to such a value affects only its key.
+    pub(crate) fn on_tick(&mut self, replicas: &mut [Replica]) {
+        for replica in replicas {
+            if replica.disk.journaled.committed < replica.disk.journaled.last_referenced {
+                replica.journal_committed(self);
+            }
+        }
+        self.may_record_committed = true;
+    }
+
+    /// Ends the turn's records with positions, and passes them to the store. Returns whether there were any, and they are already synced.
+    #[inline]
+    pub(crate) fn write_batch(
+        &mut self,
+        incarnation: Incarnation,
+        replicas: &[Replica],
+        store: &mut impl Store,
+    ) -> bool {
+        if self.records.is_empty() {
+            return false;
+        }
+        let positions = self.positions.take_due(replicas);
+        self.add_positions(incarnation, &positions);
+        self.positions.recycle(positions);
+        store.write_journal(self.turn, &mut self.records, std::mem::take(&mut self.count));
+        self.turn += 1;
+        store.synced_journal() >= self.turn - 1
+    }
+
+    pub(crate) fn is_checkpoint_due(&self, now: Time) -> bool {
+        now.since(self.checkpoint.0) >= CHECKPOINT_INTERVAL
+    }
+
+    /// Stores the positions of all stars outside the log, so that they outlive its last batch. Only between batches.
+    pub(crate) fn checkpoint(
+        &mut self,
+        now: Time,
+        incarnation: Incarnation,
+        replicas: &[Replica],
+        store: &mut impl Store,
+    ) {
+        let written = self.turn - 1;
+        if !self.is_on || !self.records.is_empty() || self.checkpoint.1 == written {
+            return;
+        }
+        self.checkpoint = (now, written);
+        let mut checkpoint = Self { is_on: true, earlier: self.earlier.clone(), ..Self::default() };
+        let positions: Vec<Position> = replicas.iter().filter_map(Replica::position).collect();
+        checkpoint.add_positions(incarnation, &positions);
+        store.checkpoint_journal(written, &checkpoint.records);
     }
 }
 
@@ -331,98 +406,14 @@ impl Replica {
     }
 }
 
-impl<S: Store> StarNode<S> {
-    /// Ends an empty turn, so that the buffered records are passed to the journal.
-    pub fn flush_journal(&mut self, now: Time) {
-        self.end_turn(now, &mut NoEffects);
-    }
-
-    /// Replaces the configured incarnation, and records the new one.
-    pub(crate) fn set_incarnation(&mut self, incarnation: Incarnation) {
-        self.config.incarnation = incarnation;
-        self.shared.last_write = incarnation.first_number();
-        self.shared.slow.last_sounding = incarnation.first_number();
-        self.shared.journal.add(&Record::Run(incarnation), &[]);
-    }
-
-    /// Starts to write records, if the settings ask for a journal. See [`Journal::earlier`].
-    pub(crate) fn begin_journal(&mut self, earlier: &[Incarnation]) {
-        let is_on = self.config.is_durable;
-        let earlier = earlier.to_vec();
-        self.shared.journal = Journal { is_on, turn: 1, earlier, ..Journal::default() };
-        self.shared.journal.add(&Record::Run(self.config.incarnation), &[]);
-    }
-
-    /// Checks which batches are synced by now, and acknowledges their writes.
-    pub(crate) fn poll_synced<E: Effects<Message>>(&mut self, effects: &mut E) {
-        if self.shared.journal.is_on {
-            let synced = self.store.synced_journal();
-            for star in 0..self.replicas.len() {
-                let Durability { journaled, attachment, .. } = &self.replicas[star].disk;
-                let is_attached =
-                    || *attachment == Attachment::Attached || self.config.has_bug(JournalBug::AckBeforeAttached);
-                if journaled.due.front().is_some_and(|due| due.turn <= synced) && is_attached() {
-                    let (replica, mut cx) = self.parts(star, effects);
-                    replica.on_synced(&mut cx, synced);
-                    replica.verify(cx.shared);
-                }
-            }
-        }
-    }
-
-    /// Passes the turn's records to the journal as one batch. Returns whether there was a batch and it is already synced.
-    pub(crate) fn end_batch<E: Effects<Message>>(&mut self, effects: &mut E) -> bool {
-        if !self.shared.journal.is_on || self.shared.violation.is_some() {
-            return false;
-        }
-        // The committed seq alone is not worth a sync, for which the next write would have to wait.
-        if !self.shared.journal.records.is_empty() && std::mem::take(&mut self.shared.journal.may_record_committed) {
-            let Self { shared, replicas, .. } = self;
-            replicas.iter_mut().for_each(|replica| replica.journal_committed(&mut shared.journal));
-        }
-        self.start_due_snapshot(effects);
-        if !self.shared.journal.records.is_empty() {
-            self.write_positions();
-        }
-        let Journal { records, count, turn, .. } = &mut self.shared.journal;
-        let has_written = !records.is_empty();
-        if has_written {
-            self.store.write_journal(*turn, records, std::mem::take(count));
-            *turn += 1;
-        }
-        let is_synced = has_written && self.store.synced_journal() >= *turn - 1;
-        self.settle_journal(effects);
-        is_synced
-    }
-
-    /// Marks a journal that may have lost its tail as trustworthy again, once this incarnation is registered and nothing depends on data
-    /// that may exist only here. If that happened earlier, the next start would reclaim the memberships of the incarnation that wrote more
-    /// than the journal has.
-    fn settle_journal<E: Effects<Message>>(&mut self, effects: &mut E) {
-        if !self.shared.journal.is_in_doubt {
-            return;
-        }
-        let cluster = self.shared.cluster.clone();
-        let me = cluster.as_ref().and_then(|cluster| cluster.server(self.config.me));
-        if me.is_none() && !self.config.has_bug(JournalBug::SettledBeforeJoined) {
-            return;
-        }
-        let is_lost = |view: &&View| view.is_lost();
-        let lost = cluster.iter().flat_map(|cluster| cluster.stars.iter().filter(is_lost)).map(|view| view.star);
-        let offered = me.iter().flat_map(|me| me.claims.iter().chain(&me.doubtful)).map(|claim| claim.star);
-        let undecided: BTreeSet<StarId> = lost.chain(offered).collect();
-        let is_decided = |replica: &&Replica| replica.is_journal_in_doubt() && !undecided.contains(&replica.star);
-        let decided: Vec<StarId> = self.replicas.iter().filter(is_decided).map(|replica| replica.star).collect();
-        for star in decided {
-            let (replica, mut cx) = self.parts(star.0.into(), effects);
-            replica.end_doubt(&mut cx);
-        }
-        // The next start would treat a last holder's log end as exact, even that of an empty log.
-        let is_last_holder = me.is_some_and(|me| !me.held.is_empty());
-        if !is_last_holder && !self.replicas.iter().any(Replica::is_journal_in_doubt) {
-            self.shared.journal.is_in_doubt = false;
-            self.store.settle_journal();
-        }
+/// Acknowledges a replica's writes whose batches are on disk, which are all up to that of the turn `synced`.
+#[inline]
+pub(crate) fn acknowledge_synced(replica: &mut Replica, cx: &mut Context<'_, impl Io>, synced: u64) {
+    let Durability { journaled, attachment, .. } = &replica.disk;
+    let is_attached = || *attachment == Attachment::Attached || cx.config.has_bug(JournalBug::AckBeforeAttached);
+    if journaled.due.front().is_some_and(|due| due.turn <= synced) && is_attached() {
+        cx.touch(replica).on_synced(cx, synced);
+        replica.verify(cx.shared);
     }
 }
 

@@ -19,7 +19,6 @@ mod commit_order;
 mod commit_progress;
 pub mod config;
 mod context;
-mod hosted;
 mod idle;
 pub mod invariants;
 mod journal;

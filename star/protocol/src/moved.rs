@@ -11,17 +11,20 @@ mod progress;
 use std::time::Duration;
 
 use star_core::store::{Store, prelude::*};
-use star_core::{ids::Seq, protocol::Effects, space::Copies, storage::MovedStar, time::Time, view::Standing};
+use star_core::{
+    ids::{Seq, ServerId},
+    storage::MovedStar,
+    time::Time,
+    view::Standing,
+};
 
 pub(crate) use self::progress::DropProgress;
 use self::progress::{ASKS_PER_GRACE, Obstacle, has_moved, verify_copy};
 pub use self::{bug::DropBug, progress::CopyState};
 use crate::{
-    context::{Context, Facts, Io},
+    context::{Context, Facts, Io, Shared},
     journal::Attachment,
     message::Body,
-    message::Message,
-    node::StarNode,
     replica::Replica,
 };
 
@@ -93,10 +96,10 @@ impl Replica {
         self.moved.begin_removal();
     }
 
-    fn remove_some(&mut self, cx: &mut Context<'_, impl Io>) {
+    fn remove_some(&mut self, cx: &mut Context<'_, impl Io>, drops: &mut Drops) {
         let count = cx.store.drop_objects(self.star, cx.config.part_entries);
-        cx.shared.drops.objects += count as u64;
-        cx.shared.drops.reclaim_after = Some(cx.now);
+        drops.objects += count as u64;
+        drops.reclaim_after = Some(cx.now);
         if count >= cx.config.part_entries {
             return;
         }
@@ -111,113 +114,108 @@ impl Replica {
     }
 }
 
-impl<S: Store> StarNode<S> {
-    /// Takes the next step for the stars that have moved away. Runs on every tick.
-    pub(crate) fn drop_moved_stars<E: Effects<Message>>(&mut self, effects: &mut E) {
-        let Some(policy) = self.config.drop_policy else { return };
-        let now = self.shared.now;
-        let removing = (0..self.replicas.len()).filter(|star| self.replicas[*star].moved.is_removing());
+impl Drops {
+    /// Returns the number of removed objects.
+    pub(crate) fn objects(&self) -> u64 {
+        self.objects
+    }
+
+    /// Takes the next step for the stars that have moved away.
+    pub(crate) fn on_tick(&mut self, replicas: &mut [Replica], cx: &mut Context<'_, impl Io>) {
+        let Some(policy) = cx.config.drop_policy else { return };
+        let now = cx.now;
+        let removing = replicas.iter_mut().filter(|replica| replica.moved.is_removing());
         // A join waits for its star's removal, so that goes first.
-        if let Some(star) = removing.min_by_key(|star| !self.facts(&self.replicas[*star]).is_joining()) {
-            let (replica, mut cx) = self.parts(star, effects);
-            replica.remove_some(&mut cx);
+        if let Some(replica) = removing.min_by_key(|replica| !cx.facts_of(replica).is_joining()) {
+            cx.touch(replica).remove_some(cx, self);
         }
-        if now < self.shared.drops.next_round {
+        if now < self.next_round {
             return;
         }
         // A member verifies one shard at a time, and begins the next when it is asked. An operator waits for that in a drain.
-        let is_drained = self.is_draining();
-        let is_awaited = |one: &Replica| self.awaited_confirmation(one, policy).is_some();
-        let pace = if self.replicas.iter().any(is_awaited) { DRAIN_SPEEDUP } else { 1 };
-        self.shared.drops.next_round = now + policy.grace / ASKS_PER_GRACE / pace;
-        let own_join = self.own_join();
-        for star in 0..self.replicas.len() {
-            let replica = &self.replicas[star];
-            let facts = self.facts(replica);
+        let is_drained = is_draining(cx.shared, cx.me());
+        let is_awaited = |one: &Replica| awaited_confirmation(one, &cx.facts_of(one), policy).is_some();
+        let pace = if replicas.iter().any(is_awaited) { DRAIN_SPEEDUP } else { 1 };
+        self.next_round = now + policy.grace / ASKS_PER_GRACE / pace;
+        let own_join = own_join(&*cx.store, replicas, |replica| cx.facts_of(replica));
+        for replica in &mut *replicas {
+            let facts = cx.facts_of(replica);
             if replica.moved.is_removing() || !has_moved(&facts) {
                 continue;
             }
-            let may_ask = replica.obstacle_to_asking(&facts, policy).or(own_join).is_none() && self.has_lease(now);
-            let (replica, mut cx) = self.parts(star, effects);
+            let may_ask =
+                replica.obstacle_to_asking(&facts, policy).or(own_join).is_none() && now < cx.shared.lease_until;
+            cx.touch(replica);
             if may_ask || is_drained {
-                replica.view.members.iter().for_each(|to| replica.send(&mut cx, *to, Body::AskCopy));
+                replica.view.members.iter().for_each(|to| replica.send(cx, *to, Body::AskCopy));
             }
             if !may_ask {
                 replica.moved.restart_grace();
                 continue;
             }
             if replica.moved.may_drop(&cx.facts(replica.star, &replica.view, replica.order.committed()), policy) {
-                replica.void_copy(&mut cx);
+                replica.void_copy(cx);
                 replica.verify(cx.shared);
             }
         }
         // Each star has values in nearly all files. So they are compacted once, when no further drop is to be expected.
-        let Some(after) = self.shared.drops.reclaim_after else { return };
-        if self.replicas.iter().any(|one| !one.view.is_settled() || one.moved.is_in_grace()) {
-            self.shared.drops.reclaim_after = Some(now);
+        let Some(after) = self.reclaim_after else { return };
+        if replicas.iter().any(|one| !one.view.is_settled() || one.moved.is_in_grace()) {
+            self.reclaim_after = Some(now);
         } else if now.since(after) >= policy.grace * 3 / ASKS_PER_GRACE {
-            self.shared.drops.reclaim_after = None;
-            self.store.reclaim_space();
+            self.reclaim_after = None;
+            cx.store.reclaim_space();
         }
     }
+}
 
-    /// Returns how many objects of moved stars this server has removed since it started.
-    pub fn moved_objects_dropped(&self) -> u64 {
-        self.shared.drops.objects
-    }
+fn is_draining(shared: &Shared, me: ServerId) -> bool {
+    let me = shared.cluster.as_deref().and_then(|cluster| cluster.server(me));
+    me.is_some_and(|me| me.standing == Standing::Draining)
+}
 
-    fn is_draining(&self) -> bool {
-        let me = self.shared.cluster.as_deref().and_then(|cluster| cluster.server(self.config.me));
-        me.is_some_and(|me| me.standing == Standing::Draining)
-    }
+/// Returns the member whose confirmation the drain of this server waits for.
+fn awaited_confirmation(replica: &Replica, facts: &Facts<'_, impl Store>, policy: DropPolicy) -> Option<Obstacle> {
+    let waits = is_draining(facts.shared, facts.config.me) && !replica.moved.is_removing() && has_moved(facts);
+    waits.then(|| replica.moved.unconfirmed(facts, policy)).flatten()
+}
 
-    /// Returns the member whose confirmation the drain of this server waits for.
-    fn awaited_confirmation(&self, replica: &Replica, policy: DropPolicy) -> Option<Obstacle> {
-        let facts = self.facts(replica);
-        let waits = self.is_draining() && !replica.moved.is_removing() && has_moved(&facts);
-        waits.then(|| replica.moved.unconfirmed(&facts, policy)).flatten()
-    }
+/// Returns the obstacle if joins come before drops. A join that lacks space needs the drop first.
+fn own_join<'a, S: Store + 'a>(
+    store: &S,
+    replicas: &'a [Replica],
+    facts: impl Fn(&'a Replica) -> Facts<'a, S>,
+) -> Option<Obstacle> {
+    let is_joining = |one| facts(one).is_joining() && !one.copy.learner.join().has_stalled();
+    (store.has_disk_room() && replicas.iter().any(is_joining)).then_some(Obstacle::OwnJoin)
+}
 
-    /// Returns the obstacle if joins come before drops. A join that lacks space needs the drop first.
-    fn own_join(&self) -> Option<Obstacle> {
-        let is_joining = |one: &Replica| self.facts(one).is_joining() && !one.copy.learner.join().has_stalled();
-        (self.store.has_disk_room() && self.replicas.iter().any(is_joining)).then_some(Obstacle::OwnJoin)
-    }
-
-    /// Returns the stars that are to be dropped, each with the reason why it is still here.
-    pub(crate) fn moved_stars(&self) -> Vec<MovedStar> {
-        let (Some(policy), Some(cluster)) = (self.config.drop_policy, self.shared.cluster.as_deref()) else {
-            return Vec::new();
+/// Returns the stars that are to be dropped, each with the reason why it is still here.
+pub(crate) fn moved_stars<'a, S: Store + 'a>(
+    store: &S,
+    replicas: &'a [Replica],
+    facts: impl Fn(&'a Replica) -> Facts<'a, S>,
+) -> Vec<MovedStar> {
+    let own_join = own_join(store, replicas, &facts);
+    let describe = |one: &'a Replica| {
+        let facts = facts(one);
+        let (policy, cluster) =
+            facts.config.drop_policy.zip(facts.shared.cluster.as_deref()).filter(|_| has_moved(&facts))?;
+        let is_drained = is_draining(facts.shared, facts.config.me);
+        let obstacle = one.obstacle_to_asking(&facts, policy).or(own_join);
+        let reason = match obstacle.or_else(|| one.moved.unconfirmed(&facts, policy)) {
+            _ if one.moved.is_removing() => "they are being removed".to_owned(),
+            Some(Obstacle::UnknownReplicas) if is_drained => {
+                "a drained server keeps them while the cluster has no fixed number of replicas".to_owned()
+            }
+            Some(_) if !is_drained && cluster.is_demoted(facts.config.me) => {
+                "it is demoted, and keeps them for its return".to_owned()
+            }
+            Some(obstacle) => obstacle.describe(cluster),
+            None => format!("the grace period of {} s has not ended", policy.grace.as_secs()),
         };
-        let own_join = self.own_join();
-        let is_drained = self.is_draining();
-        let describe = |one: &Replica| {
-            let facts = self.facts(one);
-            let obstacle = one.obstacle_to_asking(&facts, policy).or(own_join);
-            let reason = match obstacle.or_else(|| one.moved.unconfirmed(&facts, policy)) {
-                _ if one.moved.is_removing() => "they are being removed".to_owned(),
-                Some(Obstacle::UnknownReplicas) if is_drained => {
-                    "a drained server keeps them while the cluster has no fixed number of replicas".to_owned()
-                }
-                Some(_) if !is_drained && cluster.is_demoted(self.config.me) => {
-                    "it is demoted, and keeps them for its return".to_owned()
-                }
-                Some(obstacle) => obstacle.describe(cluster),
-                None => format!("the grace period of {} s has not ended", policy.grace.as_secs()),
-            };
-            let unconfirmed = self.awaited_confirmation(one, policy).map(|obstacle| obstacle.describe(cluster));
-            MovedStar { star: one.star, reason, unconfirmed }
-        };
-        self.replicas.iter().filter(|replica| has_moved(&self.facts(replica))).map(describe).collect()
-    }
-
-    /// Describes this server's copies to its host, which measures their sizes for the planner.
-    pub(crate) fn describe_copies(&mut self) -> Copies<'_, S> {
-        Copies {
-            store: &self.store,
-            roles: self.replicas.iter().map(|replica| replica.moved.role(&replica.view, self.config.me)).collect(),
-            bytes_per_second: self.config.copy_bytes_per_second,
-            is_paused: &mut self.shared.copy_pace.is_paused,
-        }
-    }
+        let unconfirmed = awaited_confirmation(one, &facts, policy).map(|obstacle| obstacle.describe(cluster));
+        Some(MovedStar { star: one.star, reason, unconfirmed })
+    };
+    replicas.iter().filter_map(describe).collect()
 }

@@ -4,7 +4,6 @@
 mod assembly;
 mod bug;
 mod chunks;
-mod clock_wait;
 mod early_collection;
 mod expiry;
 mod guards;
@@ -25,8 +24,13 @@ use star_core::{
 pub use self::bug::ObjectBug;
 use self::guards::Guards;
 pub(crate) use self::{
-    assembly::Assembly, chunks::Collector, clock_wait::Arrived, expiry::Expiration, guards::GuardChanges,
-    wall_clock::WallClock, write_time::WriteClock,
+    assembly::Assembly,
+    chunks::Collector,
+    expiry::Expiration,
+    guards::GuardChanges,
+    requests::{Arrived, ObjectRequests, Step},
+    wall_clock::WallClock,
+    write_time::WriteClock,
 };
 use crate::{
     context::{Context, Io},

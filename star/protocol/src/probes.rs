@@ -20,17 +20,18 @@ use star_core::{
     ClusterState,
     ids::{Epoch, Incarnation, ServerId},
     protocol::{Effects, TICK_MS},
-    store::{Store, prelude::*},
+    store::Store,
     time::Time,
-    view::Symptom,
 };
 
 use self::delays::{Delays, INTERVAL, MARGIN, Sample};
 use crate::{
     commit_progress::CommitProgress,
-    context::{Context, Io, Shared},
+    config::NodeConfig,
+    journal::Journal,
     message::{Body, Message},
-    node::StarNode,
+    replica::Replica,
+    sounding::has_under_way,
 };
 
 /// The time between two probes of a peer, in ms. It varies, because a delay with the same period, as of a CPU quota, would seem constant.
@@ -201,7 +202,7 @@ impl Probes {
     }
 
     /// Returns whether this server is cut off. It then forgets all delays, and measures the distances again when it is back.
-    fn is_cut_off(&mut self, now: Time, has_lease: bool) -> bool {
+    pub(crate) fn is_cut_off(&mut self, now: Time, has_lease: bool) -> bool {
         if has_lease {
             self.leased_at = now;
         }
@@ -227,7 +228,7 @@ impl Probes {
     }
 
     /// Keeps a probe until the journal has synced `batch`.
-    fn enqueue(&mut self, now: Time, from: ServerId, sent: Time, batch: u64, payload_bytes: usize) {
+    pub(crate) fn enqueue(&mut self, now: Time, from: ServerId, sent: Time, batch: u64, payload_bytes: usize) {
         if self.waiting.len() < WAITING_MAX {
             let stall = self.record_stall(now);
             self.waiting.push_back(Waiting { from, sent, arrived: now, stall, batch, payload_bytes });
@@ -235,7 +236,7 @@ impl Probes {
     }
 
     /// Returns whether a probe is due. Writes also wait while this server's thread stands still, before it has read them.
-    fn on_tick(&mut self, now: Time, committed: u64, oldest_write_age: Duration) -> bool {
+    pub(crate) fn on_tick(&mut self, now: Time, committed: u64, oldest_write_age: Duration) -> bool {
         let stall = self.record_stall(now);
         if oldest_write_age > MARGIN || (stall > MARGIN && self.ticked_at.is_some_and(|at| at < self.committed.1)) {
             self.delayed_until = now + PROBE_AFTER_DELAY;
@@ -281,6 +282,98 @@ impl Probes {
         }
         payloads
     }
+
+    /// Returns the peers whose replies are persistently late.
+    pub(crate) fn slow_peers(&self) -> impl Iterator<Item = ServerId> {
+        self.delays.slow_peers()
+    }
+
+    /// Returns whether no probe waits for a sync.
+    #[inline]
+    pub(crate) fn has_replied_to_all(&self) -> bool {
+        self.waiting.is_empty()
+    }
+
+    /// Joins the probes of a peer that has seen a delay.
+    pub(crate) fn on_peer_delayed(&mut self, now: Time) {
+        self.asked_until = now + PROBE_AFTER_DELAY;
+    }
+
+    /// Measures the progress of commits, and ages the delays.
+    pub(crate) fn measure(
+        &mut self,
+        now: Time,
+        config: &NodeConfig,
+        cluster: &ClusterState,
+        replicas: &[Replica],
+        progress: &mut CommitProgress,
+    ) {
+        let is_copying = now < self.copies_until;
+        progress.on_tick(now, config, replicas, is_copying, |peer| self.delays.is_distant(peer));
+        self.delays.on_tick(now, |one, other| cluster.share_machine(one, other));
+    }
+
+    /// Sends a probe to each peer.
+    pub(crate) fn send_round(
+        &mut self,
+        now: Time,
+        replicas: &[Replica],
+        progress: &CommitProgress,
+        effects: &mut impl Effects<Message>,
+    ) {
+        if has_under_way(replicas, BULK_BYTES_MIN) {
+            self.bulk_until = now + INTERVAL;
+        }
+        let payloads = self.start_round(now, progress);
+        let sees_delay = now < self.delayed_until;
+        if let Some(probe) = in_any_star(replicas, Body::Probe { sent_ns: now.0, sees_delay }) {
+            for (peer, bytes) in payloads {
+                effects.send_out_of_band(peer, &Message { tail: payload(bytes), ..probe.clone() });
+            }
+        }
+    }
+
+    /// Probes this server itself, so that a load on all servers is not blamed on its only peer.
+    pub(crate) fn probe_self(&mut self, now: Time, config: &NodeConfig, store: &impl Store, journal: &mut Journal) {
+        // A demoted peer syncs for each probe. Without a sync here, any slow disk would seem worse than this one.
+        let has_written = self.batch != journal.last_batch();
+        let reports_peer = self.peers.values().any(|peer| peer.is_reported);
+        if reports_peer && !has_written && self.waiting.is_empty() && store.disk_trouble().is_none() {
+            journal.force_batch(config.incarnation);
+        }
+        self.batch = journal.last_batch();
+        let due = now - std::mem::take(&mut self.tick_delay);
+        self.enqueue(now, config.me, due, self.batch, 0);
+    }
+
+    /// Replies to the probes whose batch is synced.
+    #[cold]
+    pub(crate) fn reply(
+        &mut self,
+        now: Time,
+        config: &NodeConfig,
+        store: &impl Store,
+        replicas: &[Replica],
+        effects: &mut impl Effects<Message>,
+    ) {
+        let synced = if config.is_durable { store.synced_journal() } else { u64::MAX };
+        while let Some(probe) = self.waiting.pop_front_if(|probe| probe.batch <= synced) {
+            let sync_wait = now.since(probe.arrived);
+            if probe.from == config.me {
+                self.delays.record_own(now.since(probe.sent), sync_wait);
+                continue;
+            }
+            let reply = ProbeReply {
+                sent_ns: probe.sent.0,
+                sync_wait_us: sync_wait.as_micros() as u64,
+                stall_us: probe.stall.as_micros() as u64,
+                is_copying: now < self.copies_until,
+            };
+            if let Some(message) = in_any_star(replicas, Body::ProbeReply(reply)) {
+                effects.send_out_of_band(probe.from, &Message { tail: payload(probe.payload_bytes), ..message });
+            }
+        }
+    }
 }
 
 /// Returns a pause from [`PAUSE_MS`]. A protocol has no random source, so this hashes the time.
@@ -293,100 +386,10 @@ fn payload(bytes: usize) -> Bytes {
     vec![0; bytes.min(PAYLOAD_BYTES_MAX)].into()
 }
 
-impl<I: Io> Context<'_, I> {
-    pub(crate) fn on_probe(&mut self, from: ServerId, sent: Time, sees_delay: bool, payload_bytes: usize) {
-        let Shared { probes, journal, cluster, .. } = &mut *self.shared;
-        if sees_delay {
-            probes.asked_until = self.now + PROBE_AFTER_DELAY;
-        }
-        // A demoted server gets no writes, so its disk would seem to have recovered.
-        let is_demoted = cluster.as_ref().is_some_and(|cluster| cluster.is_demoted(self.config.me));
-        if is_demoted && probes.waiting.is_empty() && self.store.disk_trouble().is_none() {
-            journal.force_batch(self.config.incarnation);
-        }
-        probes.enqueue(self.now, from, sent, journal.last_batch(), payload_bytes);
-    }
-}
-
-impl<S: Store> StarNode<S> {
-    /// Returns the peers that persistently delay writes, each with its most specific symptom.
-    pub fn slow_peers(&self) -> Vec<(ServerId, Symptom)> {
-        let slow = self.shared.probes.delays.slow_peers().map(|id| (id, Symptom::Slow));
-        slow.chain(self.shared.progress.reports()).collect::<BTreeMap<_, _>>().into_iter().collect()
-    }
-
-    /// Measures the progress of commits, and sends the probes that are due. Runs with each tick.
-    pub(crate) fn send_probes<E: Effects<Message>>(&mut self, effects: &mut E) {
-        let Shared { now, probes, progress, cluster, counters, lease_until, .. } = &mut self.shared;
-        let now = *now;
-        let Some(cluster) = cluster.as_deref().filter(|_| self.config.probes_peers) else { return };
-        if probes.is_cut_off(now, now < *lease_until) {
-            return *progress = CommitProgress::default();
-        }
-        let is_copying = now < probes.copies_until;
-        progress.on_tick(now, &self.config, &self.replicas, is_copying, |peer| probes.delays.is_distant(peer));
-        probes.delays.on_tick(now, |one, other| cluster.share_machine(one, other));
-        if !probes.on_tick(now, counters.committed, progress.oldest_age()) {
-            return;
-        }
-        if self.has_under_way(BULK_BYTES_MIN) {
-            self.shared.probes.bulk_until = now + INTERVAL;
-        }
-        let payloads = self.shared.probes.start_round(now, &self.shared.progress);
-        let sees_delay = now < self.shared.probes.delayed_until;
-        if let Some(probe) = self.in_any_star(Body::Probe { sent_ns: now.0, sees_delay }) {
-            for (peer, bytes) in payloads {
-                effects.send_out_of_band(peer, &Message { tail: payload(bytes), ..probe.clone() });
-            }
-        }
-        // This server probes itself too, so that a load on all servers is not blamed on its only peer.
-        let Shared { probes, journal, .. } = &mut self.shared;
-        // A demoted peer syncs for each probe. Without a sync here, any slow disk would seem worse than this one.
-        let has_written = probes.batch != journal.last_batch();
-        let reports_peer = probes.peers.values().any(|peer| peer.is_reported);
-        if reports_peer && !has_written && probes.waiting.is_empty() && self.store.disk_trouble().is_none() {
-            journal.force_batch(self.config.incarnation);
-        }
-        probes.batch = journal.last_batch();
-        let due = now - std::mem::take(&mut probes.tick_delay);
-        probes.enqueue(now, self.config.me, due, probes.batch, 0);
-    }
-
-    /// Replies to the probes whose batch is synced. Runs at the end of each turn.
-    #[inline]
-    pub(crate) fn reply_to_probes<E: Effects<Message>>(&mut self, effects: &mut E) {
-        if !self.shared.probes.waiting.is_empty() {
-            self.reply_to_synced_probes(effects);
-        }
-    }
-
-    #[cold]
-    fn reply_to_synced_probes<E: Effects<Message>>(&mut self, effects: &mut E) {
-        let now = self.shared.now;
-        let synced = if self.config.is_durable { self.store.synced_journal() } else { u64::MAX };
-        while let Some(probe) = self.shared.probes.waiting.pop_front_if(|probe| probe.batch <= synced) {
-            let sync_wait = now.since(probe.arrived);
-            if probe.from == self.config.me {
-                self.shared.probes.delays.record_own(now.since(probe.sent), sync_wait);
-                continue;
-            }
-            let reply = ProbeReply {
-                sent_ns: probe.sent.0,
-                sync_wait_us: sync_wait.as_micros() as u64,
-                stall_us: probe.stall.as_micros() as u64,
-                is_copying: now < self.shared.probes.copies_until,
-            };
-            if let Some(message) = self.in_any_star(Body::ProbeReply(reply)) {
-                effects.send_out_of_band(probe.from, &Message { tail: payload(probe.payload_bytes), ..message });
-            }
-        }
-    }
-
-    /// Wraps a body that concerns no star. Every message names one, and receivers drop those without an epoch.
-    fn in_any_star(&self, body: Body) -> Option<Message> {
-        let replica = self.replicas.iter().find(|replica| replica.epoch() > Epoch(0))?;
-        Some(replica.message(body))
-    }
+/// Wraps a body that concerns no star. Every message names one, and receivers drop those without an epoch.
+fn in_any_star(replicas: &[Replica], body: Body) -> Option<Message> {
+    let replica = replicas.iter().find(|replica| replica.epoch() > Epoch(0))?;
+    Some(replica.message(body))
 }
 
 #[cfg(test)]

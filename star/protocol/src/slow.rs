@@ -35,10 +35,6 @@ pub(crate) struct SlowLinks {
     told_at: Time,
     /// Whether it must say so at once.
     tell_now: bool,
-    /// When it last sounded its links, the number of that sounding, and the star in which it did.
-    pub(crate) sounded_at: Time,
-    pub(crate) last_sounding: u64,
-    pub(crate) sounded_in: usize,
 }
 
 #[derive(Clone, Copy, Debug)]

@@ -6,65 +6,58 @@
 //! receiver's own, and tells slow links from slow servers: a server that is slow is late with both words, as sender and as
 //! receiver.
 
-use star_core::{ids::ServerId, protocol::Effects, store::Store};
+use star_core::{
+    ids::{Incarnation, ServerId},
+    protocol::Effects,
+    time::Time,
+};
 
 use super::{
+    config::NodeConfig,
     context::{Context, Io},
-    message::{Body, Message},
-    node::StarNode,
+    message::Body,
     replica::Replica,
 };
 
-impl<S: Store> StarNode<S> {
-    /// Some time has passed: tells the others which links to this server are slow, and sounds those from it.
-    pub(crate) fn watch_links<E: Effects<Message>>(&mut self, effects: &mut E) {
-        let (now, watch) = (self.shared.now, self.config.link_watch);
-        if let Some(senders) = self.shared.slow.on_tick(now, self.config.me) {
-            self.tell_slow_links(effects, &senders);
+/// The schedule of a server's soundings.
+#[derive(Debug, Default)]
+pub(crate) struct Sounder {
+    /// When it last sounded its links, the number of that sounding, and the star in which it did.
+    sounded_at: Time,
+    last_sounding: u64,
+    sounded_in: usize,
+}
+
+impl Sounder {
+    pub(crate) fn set_incarnation(&mut self, incarnation: Incarnation) {
+        self.last_sounding = incarnation.first_number();
+    }
+
+    /// Returns the sounding that is due, and its star. In one star at a time, by turns: stars with the same members share their links.
+    pub(crate) fn on_tick(&mut self, now: Time, config: &NodeConfig, replicas: &[Replica]) -> Option<(usize, Body)> {
+        if now.since(self.sounded_at) < config.link_watch.every {
+            return None;
         }
-        if now.since(self.shared.slow.sounded_at) >= watch.every {
-            self.shared.slow.sounded_at = now;
-            if self.has_under_way(watch.from_bytes) {
-                self.sound_links(effects);
-            }
+        self.sounded_at = now;
+        if !has_under_way(replicas, config.link_watch.from_bytes) {
+            return None;
         }
+        let stars = replicas.len();
+        let can_sound = |star: &usize| replicas[*star].can_sound(config.me);
+        self.sounded_in = (1..=stars).map(|step| (self.sounded_in + step) % stars).find(can_sound)?;
+        self.last_sounding += 1;
+        Some((self.sounded_in, Body::Sounding { origin: config.me, number: self.last_sounding }))
     }
+}
 
-    /// Tells each server that shares a star with this one, in one of their stars.
-    fn tell_slow_links<E: Effects<Message>>(&mut self, effects: &mut E, senders: &[ServerId]) {
-        let mut told: Vec<ServerId> = Vec::new();
-        self.each_replica(effects, |replica, cx| {
-            for peer in replica.view.peers() {
-                if !told.contains(peer) {
-                    told.push(*peer);
-                    replica.send(cx, *peer, Body::SlowLinks { from: senders.to_vec() });
-                }
-            }
-        });
-    }
-
-    /// Whether so many bytes of values are under way at this server, its own and others'.
-    pub(crate) fn has_under_way(&self, bytes: u64) -> bool {
-        let mut sum = 0;
-        let writes = self.replicas.iter().flat_map(|replica| replica.buffer.values());
-        writes.map(|write| u64::from(write.head.value_bytes)).any(|value_bytes| {
-            sum += value_bytes;
-            sum >= bytes
-        })
-    }
-
-    /// In one star at a time, by turns: stars with the same members share their links.
-    fn sound_links<E: Effects<Message>>(&mut self, effects: &mut E) {
-        let stars = self.replicas.len();
-        let after = self.shared.slow.sounded_in;
-        let can_sound = |star: &usize| self.replicas[*star].can_sound(self.config.me);
-        let Some(star) = (1..=stars).map(|step| (after + step) % stars).find(can_sound) else { return };
-        self.shared.slow.sounded_in = star;
-        self.shared.slow.last_sounding += 1;
-        let sounding = Body::Sounding { origin: self.config.me, number: self.shared.slow.last_sounding };
-        let (replica, mut cx) = self.parts(star, effects);
-        replica.broadcast(&mut cx, sounding);
-    }
+/// Whether so many bytes of values are under way at this server, its own and others'.
+pub(crate) fn has_under_way(replicas: &[Replica], bytes: u64) -> bool {
+    let mut sum = 0;
+    let writes = replicas.iter().flat_map(|replica| replica.buffer.values());
+    writes.map(|write| u64::from(write.head.value_bytes)).any(|value_bytes| {
+        sum += value_bytes;
+        sum >= bytes
+    })
 }
 
 impl Replica {

@@ -6,12 +6,9 @@
 
 use std::fmt;
 
-use star_core::{
-    ids::{Epoch, Seq, StarId},
-    store::Store,
-};
+use star_core::ids::{Epoch, Seq, StarId};
 
-use crate::{context::Shared, node::StarNode, order::Order, replica::Replica};
+use crate::{context::Shared, order::Order, replica::Replica};
 
 /// An invariant that a running server checks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -121,20 +118,5 @@ impl Replica {
             self.watermarks.committed,
         );
         shared.violation = Some(Box::new(Violation { invariant, star: self.star, state }));
-    }
-}
-
-impl<S: Store> StarNode<S> {
-    /// Returns the first violation of an invariant. The server must then stop without sending the effects that it has queued.
-    pub fn violation(&self) -> Option<&Violation> {
-        self.shared.violation.as_deref()
-    }
-
-    /// Checks the stars that this turn has used.
-    pub(crate) fn verify_touched(&mut self) {
-        for index in 0..self.shared.touched.len() {
-            let star = self.shared.touched[index];
-            self.replicas[usize::from(star.0)].verify(&mut self.shared);
-        }
     }
 }

@@ -12,7 +12,7 @@ use star_core::{
 };
 
 use super::{Change, Record, RecoverError, decode_all, salvaged_entries::Collector, snapshot::State};
-use crate::node::StarNode;
+use crate::repair::LogRepair;
 
 /// An object in a snapshot.
 #[derive(Debug, Serialize, Deserialize)]
@@ -169,35 +169,28 @@ impl<'a> DamagedSnapshot<'a> {
     }
 }
 
-impl<S: Store> StarNode<S> {
-    /// Adds what is readable of a snapshot that [`Self::try_recover`] could not use. If the star has no intact copy anywhere, the
-    /// servers merge such snapshots.
-    ///
-    /// `is_in_log` says that the log has every record from the start of the snapshot on. Then the snapshot counts even without its `state`.
-    pub fn add_damaged_snapshot(
-        &mut self,
-        star: StarId,
-        state: Option<&[u8]>,
-        is_in_log: bool,
-        parts: Vec<SnapshotPart<'_>>,
-    ) -> Result<(), RecoverError> {
-        let replica = self.replicas.get_mut(usize::from(star.0));
-        // Without a repair, the log alone has rebuilt the star.
-        let Some(repair) = replica.and_then(|replica| replica.disk.log_repair.as_deref_mut()) else { return Ok(()) };
-        let mut snapshot = DamagedSnapshot { cluster: None, base: None, state: None, parts, is_own: true };
-        let mut collector = Collector::default();
-        if let Some(state) = state {
-            if snapshot.read_state(star, state, &mut collector).is_err() {
-                return Ok(()); // The file is no snapshot of this star.
-            }
-            collector.salvaged.load_uncommitted(&self.store)?;
-        } else if is_in_log {
-            let first = repair.salvaged().first_snapshot.filter(|end| end.epoch > Epoch(0));
-            snapshot.base = first.map(|end| Base { epoch: end.epoch, seq: end.committed });
+/// Adds what is readable of a star's damaged snapshot to the repair of its log.
+pub(crate) fn salvage_snapshot(
+    repair: &mut LogRepair,
+    store: &impl Store,
+    star: StarId,
+    state: Option<&[u8]>,
+    is_in_log: bool,
+    parts: Vec<SnapshotPart<'_>>,
+) -> Result<(), RecoverError> {
+    let mut snapshot = DamagedSnapshot { cluster: None, base: None, state: None, parts, is_own: true };
+    let mut collector = Collector::default();
+    if let Some(state) = state {
+        if snapshot.read_state(star, state, &mut collector).is_err() {
+            return Ok(()); // The file is no snapshot of this star.
         }
-        let mut bytes = Vec::new();
-        to_postcard(&snapshot, &mut bytes);
-        repair.add_snapshot(bytes.into(), collector.salvaged);
-        Ok(())
+        collector.salvaged.load_uncommitted(store)?;
+    } else if is_in_log {
+        let first = repair.salvaged().first_snapshot.filter(|end| end.epoch > Epoch(0));
+        snapshot.base = first.map(|end| Base { epoch: end.epoch, seq: end.committed });
     }
+    let mut bytes = Vec::new();
+    to_postcard(&snapshot, &mut bytes);
+    repair.add_snapshot(bytes.into(), collector.salvaged);
+    Ok(())
 }

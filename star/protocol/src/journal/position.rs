@@ -1,26 +1,19 @@
-//! Ends each batch of the write-ahead log with *positions*: records of how far the log of each star (shard) reaches. Also copies them
+//! Ends each batch of the write-ahead log with *positions*: records of how far the log of each star (shard) reaches. The journal also copies them
 //! periodically to the checkpoint file, outside the log.
 //!
 //! After a gap in the log, they show which stars have lost records, which seqs the later writes have, and where each log ends.
 
-use std::time::Duration;
-
 use serde::{Deserialize, Serialize};
 use star_core::{
     ids::{Epoch, StarId},
-    store::Store,
-    time::Time,
     view::LogEnd,
 };
 
-use super::{Journal, stored::LogEndFormat};
-use crate::{node::StarNode, replica::Replica};
+use super::stored::LogEndFormat;
+use crate::replica::Replica;
 
 /// The number of stars whose positions each batch includes in rotation, in addition to the stars that it changes.
 const ROTATED: usize = 16;
-
-/// The least time between two checkpoints.
-const CHECKPOINT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Added to a star's count of records where its state does not follow from the records before. No gap can then go unnoticed.
 pub(super) const DISCONTINUITY: u64 = 1 << 32;
@@ -46,7 +39,7 @@ pub(crate) struct Tally {
     pub(super) turn: u64,
 }
 
-/// What the journal needs to write positions and checkpoints.
+/// What the journal needs to write positions.
 #[derive(Debug, Default)]
 pub(super) struct Positions {
     /// The stars that have records in this turn.
@@ -54,8 +47,6 @@ pub(super) struct Positions {
     /// Where the rotation continues.
     next: usize,
     buffer: Vec<Position>,
-    /// When the last checkpoint was made, and after which turn.
-    checkpoint: (Time, u64),
 }
 
 impl Replica {
@@ -79,11 +70,10 @@ impl Replica {
     }
 }
 
-impl<S: Store> StarNode<S> {
-    /// Ends the records of a turn with positions.
-    pub(super) fn write_positions(&mut self) {
-        let Self { shared, replicas, config, .. } = self;
-        let Positions { changed, next, buffer, .. } = &mut shared.journal.positions;
+impl Positions {
+    /// Returns the positions that end this turn's batch.
+    pub(super) fn take_due(&mut self, replicas: &[Replica]) -> Vec<Position> {
+        let Self { changed, next, buffer } = self;
         let mut positions = std::mem::take(buffer);
         positions.clear();
         if replicas.len() <= ROTATED {
@@ -96,31 +86,11 @@ impl<S: Store> StarNode<S> {
             positions.extend(changed.iter().filter_map(|star| replicas[usize::from(star.0)].position()));
         }
         changed.clear();
-        shared.journal.add_positions(config.incarnation, &positions);
-        shared.journal.positions.buffer = positions;
+        positions
     }
 
-    /// Makes a checkpoint if the last one is old enough.
-    pub(crate) fn checkpoint_when_due(&mut self) {
-        if self.shared.now.since(self.shared.journal.positions.checkpoint.0) >= CHECKPOINT_INTERVAL {
-            self.checkpoint();
-        }
-    }
-
-    /// Stores the positions of all stars outside the log, so that they outlive its last batch. Only between batches.
-    pub(crate) fn checkpoint(&mut self) {
-        if self.shared.violation.is_some() {
-            return;
-        }
-        let journal = &mut self.shared.journal;
-        let written = journal.turn - 1;
-        if !journal.is_on || !journal.records.is_empty() || journal.positions.checkpoint.1 == written {
-            return;
-        }
-        journal.positions.checkpoint = (self.shared.now, written);
-        let mut checkpoint = Journal { is_on: true, earlier: journal.earlier.clone(), ..Journal::default() };
-        let positions: Vec<Position> = self.replicas.iter().filter_map(Replica::position).collect();
-        checkpoint.add_positions(self.config.incarnation, &positions);
-        self.store.checkpoint_journal(written, &checkpoint.records);
+    /// Keeps the result of [`Self::take_due`] for its capacity.
+    pub(super) fn recycle(&mut self, positions: Vec<Position>) {
+        self.buffer = positions;
     }
 }

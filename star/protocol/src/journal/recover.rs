@@ -2,23 +2,24 @@
 //!
 //! [`Recovered`] also reads the cluster's metadata, the incarnations, keys and values without a replay.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use star_core::{
     ClusterState,
     ids::{Incarnation, StarId, Version},
     key::Key,
-    note::cluster_mark,
-    store::Store,
-    time::Time,
+    store::prelude::*,
     view::Replayed,
 };
 
 use super::{
-    Change, Journal, NoEffects, Record, RecoverError, decode_all, position::Position, replay::StarReplay,
-    snapshot::SnapshotId,
+    Change, Journal, Record, RecoverError, decode_all, position::Position, replay::StarReplay, snapshot::SnapshotId,
 };
-use crate::{config::NodeConfig, node::StarNode};
+use crate::{
+    context::{Context, Io},
+    replica::Replica,
+    status::Counters,
+};
 
 /// The server-wide information that was read from a journal.
 #[derive(Clone, Debug, Default)]
@@ -156,6 +157,11 @@ impl Recovered {
         }
         Ok(found)
     }
+
+    /// Returns the earlier incarnations that a start records again.
+    pub(crate) fn repeated_incarnations(&self) -> &[Incarnation] {
+        &self.runs[self.runs.len().saturating_sub(REPEATED_INCARNATIONS)..]
+    }
 }
 
 /// How many earlier incarnations a start records again.
@@ -164,147 +170,136 @@ const REPEATED_INCARNATIONS: usize = 16;
 /// The number of records that are decoded at a time, so that the store can prefetch their keys.
 const PREFETCH_RECORDS: usize = 16;
 
-impl<S: Store> StarNode<S> {
-    /// Recovers a server from its journal: first from the snapshots, whose objects must be in the store, then from the batches of all
-    /// incarnations since the oldest snapshot, in order. State that expires by the server's clock is timestamped with `now`.
-    ///
-    /// In `log`, `None` stands for lost batches, also for those before its beginning. A star that has lost records is detached from the
-    /// journal, and [`Recovered::logs`] says so. All other stars are intact.
-    pub fn try_recover<'b>(
-        now: Time,
-        config: NodeConfig,
-        store: S,
+/// The replay of a journal into a server's replicas.
+pub(crate) struct Recovery<'b> {
+    recovered: Recovered,
+    /// One for each star that is not finished.
+    replays: VecDeque<StarReplay<'b>>,
+}
+
+impl<'b> Recovery<'b> {
+    /// Replays the snapshots, and then the log. Each replica must then be passed to [`Self::finish`], in order.
+    pub(crate) fn replay(
+        replicas: &mut [Replica],
+        cx: &mut Context<'_, impl Io>,
         snapshots: impl Iterator<Item = &'b [u8]>,
         log: impl Iterator<Item = Option<&'b [u8]>>,
-    ) -> Result<(Self, Recovered), RecoverError> {
-        let mut node = Self::new(config, store);
-        node.shared.now = now;
-        node.shared.journal.is_on = false;
-        node.shared.is_replaying = true;
-        let mut recovered = Recovered::default();
-        let mut replays: Vec<StarReplay<'b>> = node.replicas.iter().map(|_| StarReplay::default()).collect();
+    ) -> Result<Self, RecoverError> {
+        cx.shared.journal.is_on = false;
+        cx.shared.is_replaying = true;
+        let replays = replicas.iter().map(|_| StarReplay::default()).collect();
+        let mut recovery = Self { recovered: Recovered::default(), replays };
         for snapshot in sort_snapshots(snapshots)? {
-            let position = node.redo_snapshot(snapshot, &mut recovered)?;
+            let position = recovery.redo_snapshot(replicas, cx, snapshot)?;
             let (star, id) = snapshot_id(snapshot)?;
-            replays[node.index_of(star)?] = StarReplay::after_snapshot(id, position);
+            recovery.replays[index_of(replicas, star)?] = StarReplay::after_snapshot(id, position);
         }
         for batch in log {
             match batch {
-                Some(batch) => node.redo_batch(batch, &mut recovered, &mut replays)?,
-                None => replays.iter_mut().for_each(StarReplay::take_gap),
+                Some(batch) => recovery.redo_batch(replicas, cx, batch)?,
+                None => recovery.replays.iter_mut().for_each(StarReplay::take_gap),
             }
         }
-        for (star, replay) in replays.iter_mut().enumerate() {
-            let mut no_effects = NoEffects;
-            let (replica, mut cx) = node.parts(star, &mut no_effects);
-            replay.load_uncommitted(replica, &mut cx)?;
+        for (replica, replay) in replicas.iter_mut().zip(&mut recovery.replays) {
+            replay.load_uncommitted(cx.touch(replica), cx)?;
         }
-        node.check_space()?;
-        let last = recovered.runs.iter().copied().max().filter(|last| *last >= node.config.incarnation);
-        if let Some(last) = last {
-            node.set_incarnation(last.after()); // The wall clock went backwards.
-        }
-        let mut replays = replays.into_iter();
-        node.each_replica(&mut NoEffects, |replica, cx| {
-            replica.finish_replay(cx);
-            recovered.logs.extend(replays.next().map(|replay| (replica.star, replay.finish(replica, cx))));
-        });
-        node.shared.own.bytes = 0;
-        node.shared.is_replaying = false;
-        node.store.set_lease(Time::ZERO);
-        node.begin_journal(&recovered.runs[recovered.runs.len().saturating_sub(REPEATED_INCARNATIONS)..]);
-        // A journal that may have lost its tail is not trusted until `settle_journal` allows it.
-        node.shared.journal.is_in_doubt = true;
-        let mark = recovered.cluster.as_ref().map_or(0, |state| cluster_mark(&state.cluster));
-        node.each_replica(&mut NoEffects, |replica, cx| replica.record_journal_progress(cx, mark));
-        Ok((node, recovered))
+        check_space(&cx.shared.counters)?;
+        Ok(recovery)
     }
 
-    /// Returns whether the replay has lacked an object that a catch-up had kept, and whose value it had therefore not fetched.
-    pub fn lacks_kept_objects(&self) -> bool {
-        self.shared.lacks_kept_objects
+    pub(crate) fn last_incarnation(&self) -> Option<Incarnation> {
+        self.recovered.runs.iter().copied().max()
+    }
+
+    /// Ends the replay of the next star.
+    pub(crate) fn finish(&mut self, replica: &mut Replica, cx: &mut Context<'_, impl Io>) {
+        replica.finish_replay(cx);
+        self.recovered.logs.extend(self.replays.pop_front().map(|replay| (replica.star, replay.finish(replica, cx))));
+    }
+
+    pub(crate) fn into_recovered(self) -> Recovered {
+        self.recovered
     }
 
     /// Applies the state in a snapshot. Returns its position, if it has one.
-    fn redo_snapshot(&mut self, state: &[u8], recovered: &mut Recovered) -> Result<Option<Position>, RecoverError> {
+    fn redo_snapshot(
+        &mut self,
+        replicas: &mut [Replica],
+        cx: &mut Context<'_, impl Io>,
+        state: &[u8],
+    ) -> Result<Option<Position>, RecoverError> {
         let mut position = None;
-        let mut no_effects = NoEffects;
         for record in decode_all(state) {
             match record? {
-                (Record::Run(incarnation), _) => recovered.redo_incarnation(incarnation),
-                (Record::Cluster(cluster), _) => recovered.redo_cluster(&cluster)?,
+                (Record::Run(incarnation), _) => self.recovered.redo_incarnation(incarnation),
+                (Record::Cluster(cluster), _) => self.recovered.redo_cluster(&cluster)?,
                 (Record::Star(star, change), value) => {
-                    let (replica, mut cx) = self.parts(self.index_of(star)?, &mut no_effects);
-                    replica.redo(&mut cx, change, value);
+                    cx.touch(&mut replicas[index_of(replicas, star)?]).redo(cx, change, value);
                 }
                 (Record::Positions(_, positions), _) => position = positions.first().copied(),
             }
         }
         if let Some(position) = position {
-            let star = self.index_of(position.star)?;
-            self.replicas[star].disk.tally.order = position.end.epoch;
+            replicas[index_of(replicas, position.star)?].disk.tally.order = position.end.epoch;
         }
         Ok(position)
     }
 
-    fn redo_batch<'b>(
+    fn redo_batch(
         &mut self,
+        replicas: &mut [Replica],
+        cx: &mut Context<'_, impl Io>,
         batch: &'b [u8],
-        recovered: &mut Recovered,
-        replays: &mut [StarReplay<'b>],
     ) -> Result<(), RecoverError> {
         let mut batch = decode_all(batch).peekable();
         while batch.peek().is_some() {
             let records = batch.by_ref().take(PREFETCH_RECORDS).collect::<Result<Vec<_>, _>>()?;
-            self.store.expect(records.iter().filter_map(|(record, _)| key_of(record)));
+            cx.store.expect(records.iter().filter_map(|(record, _)| key_of(record)));
             for (record, value) in records {
-                self.redo_record(record, value, recovered, replays)?;
-                self.check_space()?;
+                self.redo_record(replicas, cx, record, value)?;
+                check_space(&cx.shared.counters)?;
             }
         }
         Ok(())
     }
 
-    /// Fails once the store has refused anything, because the replay's result is then useless.
-    fn check_space(&self) -> Result<(), RecoverError> {
-        if self.shared.counters.no_space > 0 { Err(RecoverError::StoreTooSmall) } else { Ok(()) }
-    }
-
-    fn redo_record<'b>(
+    fn redo_record(
         &mut self,
+        replicas: &mut [Replica],
+        cx: &mut Context<'_, impl Io>,
         record: Record<'b>,
         value: &'b [u8],
-        recovered: &mut Recovered,
-        replays: &mut [StarReplay<'b>],
     ) -> Result<(), RecoverError> {
-        let mut no_effects = NoEffects;
         match record {
-            Record::Run(incarnation) => recovered.redo_incarnation(incarnation),
-            Record::Cluster(state) => recovered.redo_cluster(&state)?,
+            Record::Run(incarnation) => self.recovered.redo_incarnation(incarnation),
+            Record::Cluster(state) => self.recovered.redo_cluster(&state)?,
             Record::Star(star, change) => {
-                let star = self.index_of(star)?;
-                let (replica, mut cx) = self.parts(star, &mut no_effects);
-                replays[star].take_change(replica, &mut cx, change, value);
+                let star = index_of(replicas, star)?;
+                self.replays[star].take_change(cx.touch(&mut replicas[star]), cx, change, value);
             }
             Record::Positions(incarnation, positions) => {
-                recovered.confirm_incarnation(incarnation);
-                let stars = self.config.stars;
+                self.recovered.confirm_incarnation(incarnation);
+                let stars = cx.config.stars;
                 // A start with too many stars has positions of them before it is refused.
                 for position in positions.iter().filter(|position| position.records > 0 || position.star.0 < stars) {
-                    let star = self.index_of(position.star)?;
-                    let (replica, mut cx) = self.parts(star, &mut no_effects);
-                    replays[star].take_position(replica, &mut cx, (incarnation, *position))?;
+                    let star = index_of(replicas, position.star)?;
+                    self.replays[star].take_position(cx.touch(&mut replicas[star]), cx, (incarnation, *position))?;
                 }
             }
         }
         Ok(())
     }
+}
 
-    fn index_of(&self, star: StarId) -> Result<usize, RecoverError> {
-        let stars = self.replicas.len();
-        let index = Some(usize::from(star.0)).filter(|index| *index < stars);
-        index.ok_or(RecoverError::TooFewStars(stars))
-    }
+/// Fails once the store has refused anything, because the replay's result is then useless.
+fn check_space(counters: &Counters) -> Result<(), RecoverError> {
+    if counters.no_space > 0 { Err(RecoverError::StoreTooSmall) } else { Ok(()) }
+}
+
+fn index_of(replicas: &[Replica], star: StarId) -> Result<usize, RecoverError> {
+    let stars = replicas.len();
+    let index = Some(usize::from(star.0)).filter(|index| *index < stars);
+    index.ok_or(RecoverError::TooFewStars(stars))
 }
 
 /// Returns the key that a record writes.

@@ -14,7 +14,6 @@ use super::RecoverError;
 use crate::{
     context::{Context, Io},
     message::{Changed, Content, Operation},
-    node::StarNode,
     replica::Replica,
 };
 
@@ -60,16 +59,5 @@ impl Replica {
             }
         }
         Ok(is_intact)
-    }
-}
-
-impl<S: Store> StarNode<S> {
-    /// Records the commits of writes with references, even on an idle server. From then on, damage to such a value affects only its key.
-    pub(crate) fn record_referenced_commits(&mut self) {
-        for replica in &mut self.replicas {
-            if replica.disk.journaled.committed < replica.disk.journaled.last_referenced {
-                replica.journal_committed(&mut self.shared.journal);
-            }
-        }
     }
 }

@@ -7,8 +7,7 @@ use serde::{Deserialize, Serialize};
 use star_core::{
     View,
     ids::{Epoch, Incarnation, Seq, Version},
-    protocol::Effects,
-    store::Store,
+    store::prelude::*,
 };
 
 use super::{
@@ -19,8 +18,7 @@ use crate::{
     catch_up::RecentChanges,
     config::NodeConfig,
     context::{Context, Io},
-    message::{Evicted, Message},
-    node::StarNode,
+    message::Evicted,
     replica::Replica,
     sessions::Sessions,
 };
@@ -100,40 +98,38 @@ impl Replica {
     }
 }
 
-impl<S: Store> StarNode<S> {
-    /// Starts a snapshot of a star as of the end of this turn, if the store asks for one.
-    pub(super) fn start_due_snapshot<E: Effects<Message>>(&mut self, effects: &mut E) {
-        let Some(star) = self.store.wants_snapshot() else { return };
-        // There is nothing to save before the server has joined a cluster.
-        let Some(cluster) = self.shared.cluster.clone() else { return };
-        // Until that is decided, only the mapped store has the data from which the star may resume.
-        if self.replicas[usize::from(star.0)].may_resume_later(&cluster, self.config.me) {
-            return;
-        }
-        let id = SnapshotId { run: self.config.incarnation, turn: self.shared.journal.turn };
-        let (replica, mut cx) = self.parts(star.0.into(), effects);
-        if !replica.attach_for_snapshot(&mut cx) {
-            return;
-        }
-        replica.write(&mut cx, Change::Snapshot(id), &[]);
-        let mut state = Journal { is_on: true, ..Journal::default() };
-        state.add(&Record::Star(star, Change::Snapshot(id)), &[]);
-        state.add(&Record::Run(cx.config.incarnation), &[]);
-        state.cluster(&cluster);
-        state.add(&Record::Star(star, Change::State(Box::new(replica.state(cx.config)))), &[]);
-        for (_, stamp) in replica.order.iter_ready() {
-            let write = replica.buffer.get(&stamp.write).filter(|_| stamp.is_remembered());
-            state.ready(cx.store, star, stamp, write);
-        }
-        if replica.disk.kept_up_to > Seq(0) {
-            state.add(&Record::Star(star, Change::KeptUpTo(replica.disk.kept_up_to)), &[]);
-        }
-        // An epoch that is recorded twice means that the replica held all writes that preceded it.
-        let taken_over = replica.taken_over();
-        for epoch in [taken_over, taken_over, replica.view.epoch] {
-            state.add(&Record::Star(star, Change::epoch(epoch, &replica.view)), &[]);
-        }
-        state.add_positions(cx.config.incarnation, replica.position().as_slice());
-        self.store.begin_snapshot(star, &state.records);
+/// Starts a snapshot of a star as of the end of this turn.
+#[cold]
+pub(crate) fn start_snapshot(replica: &mut Replica, cx: &mut Context<'_, impl Io>) {
+    let star = replica.star;
+    // There is nothing to save before the server has joined a cluster.
+    let Some(cluster) = cx.shared.cluster.clone() else { return };
+    // Until that is decided, only the mapped store has the data from which the star may resume.
+    if replica.may_resume_later(&cluster, cx.config.me) {
+        return;
     }
+    let id = SnapshotId { run: cx.config.incarnation, turn: cx.shared.journal.turn };
+    if !cx.touch(replica).attach_for_snapshot(cx) {
+        return;
+    }
+    replica.write(cx, Change::Snapshot(id), &[]);
+    let mut state = Journal { is_on: true, ..Journal::default() };
+    state.add(&Record::Star(star, Change::Snapshot(id)), &[]);
+    state.add(&Record::Run(cx.config.incarnation), &[]);
+    state.cluster(&cluster);
+    state.add(&Record::Star(star, Change::State(Box::new(replica.state(cx.config)))), &[]);
+    for (_, stamp) in replica.order.iter_ready() {
+        let write = replica.buffer.get(&stamp.write).filter(|_| stamp.is_remembered());
+        state.ready(cx.store, star, stamp, write);
+    }
+    if replica.disk.kept_up_to > Seq(0) {
+        state.add(&Record::Star(star, Change::KeptUpTo(replica.disk.kept_up_to)), &[]);
+    }
+    // An epoch that is recorded twice means that the replica held all writes that preceded it.
+    let taken_over = replica.taken_over();
+    for epoch in [taken_over, taken_over, replica.view.epoch] {
+        state.add(&Record::Star(star, Change::epoch(epoch, &replica.view)), &[]);
+    }
+    state.add_positions(cx.config.incarnation, replica.position().as_slice());
+    cx.store.begin_snapshot(star, &state.records);
 }

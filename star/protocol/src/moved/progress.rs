@@ -152,7 +152,7 @@ impl DropProgress {
     }
 
     /// Returns what the copy is to the planner.
-    pub(super) fn role(&self, view: &View, me: ServerId) -> CopyRole {
+    pub(crate) fn role(&self, view: &View, me: ServerId) -> CopyRole {
         if view.holders().any(|id| id == me) {
             CopyRole::Complete
         } else if !self.is_partial {

@@ -1,9 +1,11 @@
 //! Validates object requests, and turns them into the protocol's reads, writes and lists.
+//!
+//! A write with a lifetime waits until the server knows enough clocks. One wrong clock could otherwise decide a deadline.
+//! A server that has just started is ready a moment before its peers' reports arrive, so a refusal would come too early.
 
 use std::time::Duration;
 
 use bytes::Bytes;
-use compact_str::CompactString;
 use star_core::{
     admission::{refuse_condition, refuse_key, refuse_request_id, refuse_value},
     error::ErrorCode,
@@ -11,20 +13,21 @@ use star_core::{
     key::Key,
     message::{Condition, ListRequest, ObjectRequest, ObjectResponse, ReadPart, ResponseBody, WriteOptions},
     object::{Attributes, CHUNKS_MAX, Expiry, Guard, INTERNAL_PREFIX, NewTrailer, ObjectInfo, Run, RunId, salted},
-    protocol::{Effects, Token},
+    protocol::Token,
     replication::{
         lists::{List, ListKind},
-        requests::{Asker, NewWrite, Operation, Requests},
+        requests::{NewWrite, Operation},
     },
-    store::{Modified, Store, StoredEncoding},
+    store::{Modified, StoredEncoding, prelude::*},
+    time::Time,
 };
 
-use super::{Arrived, ObjectBug, clock_wait::has_lifetime};
+use super::ObjectBug;
 use crate::{
-    message::Message,
-    node::StarNode,
-    read::{Read, ReadKind},
-    space::Allowance,
+    config::NodeConfig,
+    context::{Context, Io},
+    read::ReadKind,
+    replica::Replica,
 };
 
 /// The most runs of one object or hold: the number of parts that an S3 upload may have.
@@ -35,17 +38,40 @@ const TEST_WRITE_BYTES: usize = 4 << 10;
 /// Test writes need no right to write, so a server makes only this many in a second, or one for each shard.
 const TEST_WRITES_PER_SECOND: u16 = 16;
 
+/// How long a write waits for clocks. Peers report every second.
+pub(super) const CLOCK_WAIT_MAX: Duration = Duration::from_secs(2);
+/// The most writes that wait. Their values may have `[limits] value_bytes_max` together.
+const WAITING_WRITES_MAX: usize = 1024;
+
+/// A client's request, and when it arrived.
+#[derive(Debug)]
+pub(crate) struct Arrived {
+    pub(crate) at: Time,
+    pub(crate) token: Token,
+    pub(crate) request: ObjectRequest,
+    pub(crate) value: Bytes,
+}
+
 /// A request after its validation.
-enum Step {
+pub(crate) enum Step {
     Read(Key, ReadKind),
     /// A write, and the time that replaces the current one.
     Write(NewWrite, Option<Modified>),
     List(List),
     Reply(ResponseBody),
-    AwaitClocks {
-        request: ObjectRequest,
-        value: Bytes,
-    },
+    /// The request waits for clocks.
+    Wait,
+}
+
+/// Returns whether a request's deadline is computed from the time of its write.
+fn has_lifetime(request: &ObjectRequest) -> bool {
+    match request {
+        ObjectRequest::Put { options, .. } => {
+            matches!(options.expiry, Expiry::AfterMs(_))
+        }
+        ObjectRequest::Hold { runs, .. } => !runs.is_empty(),
+        _ => false,
+    }
 }
 
 fn check(refusal: Option<ResponseBody>) -> Result<(), ResponseBody> {
@@ -70,55 +96,47 @@ fn restored_plain_time(options: &WriteOptions, runs: &[Run], condition: Conditio
     if needs_trailer { None } else { Modified::from_ms(options.modified_ms?) }
 }
 
-impl<S: Store> StarNode<S> {
-    pub(crate) fn handle_object_request<E: Effects<Message>>(
-        &mut self,
-        effects: &mut E,
-        Arrived { at, token, request, value }: Arrived,
-    ) {
-        let asker = Asker::Client(token);
-        let allowance = Allowance::new(request.uses_reserve() || matches!(request, ObjectRequest::SetGuard { .. }));
-        match self.validate(effects, token, request, value) {
-            Ok(Step::Read(key, kind)) => {
-                let (replica, mut cx) = self.parts(key.star(self.config.stars).0.into(), effects);
-                replica.read(&mut cx, Read { asker, key, kind });
-            }
-            Ok(Step::Write(write, modified)) => {
-                let (replica, mut cx) = self.parts(write.key.star(self.config.stars).0.into(), effects);
+/// The validation of object requests, with those that it has delayed.
+#[derive(Debug, Default)]
+pub(crate) struct ObjectRequests {
+    /// Writes with a lifetime that wait for the clocks of other members.
+    awaiting_clocks: Vec<Arrived>,
+    /// The end of the current second of test writes, and their number in it.
+    test_writes: (Time, u16),
+}
 
-                replica.begin(&mut cx, asker, write, allowance, modified);
-            }
-            Ok(Step::List(list)) => self.begin_list(list),
-            Ok(Step::AwaitClocks { request, value }) => {
-                self.await_clocks(effects, Arrived { at, token, request, value });
-            }
-            Ok(Step::Reply(response)) | Err(response) => effects.reply(token, &response, &[]),
-        }
+impl ObjectRequests {
+    pub(crate) fn are_waiting(&self) -> bool {
+        !self.awaiting_clocks.is_empty()
     }
 
-    fn validate<E: Effects<Message>>(
+    /// Returns the waiting requests, which are validated again with each tick.
+    pub(crate) fn take_waiting(&mut self) -> Vec<Arrived> {
+        std::mem::take(&mut self.awaiting_clocks)
+    }
+
+    pub(crate) fn validate(
         &mut self,
-        effects: &mut E,
-        token: Token,
-        mut request: ObjectRequest,
-        value: Bytes,
+        replicas: &mut [Replica],
+        cx: &mut Context<'_, impl Io>,
+        Arrived { at, token, mut request, value }: Arrived,
     ) -> Result<Step, ResponseBody> {
-        let stars = self.config.stars;
-        check(request.key().and_then(|key| refuse_key(key, self.config.key_bytes_max)))?;
+        let stars = cx.config.stars;
+        check(request.key().and_then(|key| refuse_key(key, cx.config.key_bytes_max)))?;
         let star = request.key().map_or(StarId(0), |key| key.star(stars));
         let mut now_ms = 0;
         if let Some(request_id) = request.request_id_mut() {
-            check(refuse_request_id(request_id).or_else(|| refuse_value(value.len(), self.config.value_bytes_max)))?;
-            let (replica, cx) = self.parts(star.0.into(), effects);
-            check(replica.refuse_service(&cx))?;
+            check(refuse_request_id(request_id).or_else(|| refuse_value(value.len(), cx.config.value_bytes_max)))?;
+            let replica = cx.touch(&mut replicas[usize::from(star.0)]);
+            check(replica.refuse_service(cx))?;
             now_ms = cx.shared.wall_clock.time(cx.now, cx.config).now_ms;
             // A deadline depends on the clocks alone.
             if !has_lifetime(&request) {
                 now_ms = replica.write_clock.advance(now_ms);
             }
         }
-        if self.awaits_clocks(&request) {
-            return Ok(Step::AwaitClocks { request, value });
+        if awaits_clocks(cx, &request) {
+            return self.await_clocks(cx, Arrived { at, token, request, value });
         }
         let extended = Operation::Set(StoredEncoding::Extended);
         Ok(match request {
@@ -126,8 +144,8 @@ impl<S: Store> StarNode<S> {
                 check(refuse_condition(condition))?;
                 check_unreserved(runs.iter().map(|run| run.id))?;
                 if !options.follows_bucket_rules {
-                    let (replica, cx) = self.parts(star.0.into(), effects);
-                    check(replica.refuse_native(&cx, &key, condition))?;
+                    let replica = cx.touch(&mut replicas[usize::from(star.0)]);
+                    check(replica.refuse_native(cx, &key, condition))?;
                 }
                 if let Some(modified) = restored_plain_time(&options, &runs, condition) {
                     let operation = Operation::Set(options.encoding.into());
@@ -140,7 +158,9 @@ impl<S: Store> StarNode<S> {
                 check(refuse_condition(condition))?;
                 write(key, Operation::Delete, condition, request_id, Bytes::new())
             }
-            ObjectRequest::SetGuard { key, exists, request_id } => self.set_guard(&key, exists, request_id)?,
+            ObjectRequest::SetGuard { key, exists, request_id } => {
+                set_guard(&replicas[usize::from(star.0)], cx, &key, exists, request_id)?
+            }
             ObjectRequest::PutChunk { run, index, request_id, .. } => {
                 check_unreserved([run])?;
                 let raw = Operation::Set(StoredEncoding::Raw);
@@ -154,21 +174,21 @@ impl<S: Store> StarNode<S> {
                 extended,
                 Condition::Always,
                 request_id,
-                self.hold_value(&runs, now_ms)?,
+                hold_value(cx.config, &runs, now_ms)?,
             ),
             ObjectRequest::CheckSpace { value_bytes, .. } => {
-                let (replica, cx) = self.parts(star.0.into(), effects);
-                Step::Reply(replica.check_space(&cx, value_bytes))
+                let replica = cx.touch(&mut replicas[usize::from(star.0)]);
+                Step::Reply(replica.check_space(cx, value_bytes))
             }
             ObjectRequest::Time => {
                 // A server that is cut off may never have learnt the time of the others.
-                ensure(self.has_lease(self.shared.now), ErrorCode::NoLease, || {
+                ensure(cx.now < cx.shared.lease_until, ErrorCode::NoLease, || {
                     "this server holds no lease, so it may not know the cluster's time; try another server".into()
                 })?;
-                Step::Reply(ObjectResponse::Time(self.cluster_time(self.shared.now)).into())
+                Step::Reply(ObjectResponse::Time(cx.shared.wall_clock.time(cx.now, cx.config)).into())
             }
-            ObjectRequest::TestWrite { star } => self.test_write(star)?,
-            ObjectRequest::Scrub { star, starts } => self.scrub(star, starts)?,
+            ObjectRequest::TestWrite { star } => self.test_write(cx, star)?,
+            ObjectRequest::Scrub { star, starts } => scrub(replicas, cx.now, star, starts)?,
             ObjectRequest::Read { key, part, if_version } => Step::Read(key, ReadKind::Object { part, if_version }),
             ObjectRequest::ReadChunk { run, index, range, .. } => {
                 let kind = ReadKind::Object { part: ReadPart::Bytes(range), if_version: None };
@@ -183,87 +203,95 @@ impl<S: Store> StarNode<S> {
         })
     }
 
+    /// Keeps a write until the next tick, or refuses it.
+    fn await_clocks(&mut self, cx: &Context<'_, impl Io>, write: Arrived) -> Result<Step, ResponseBody> {
+        let waiting = &mut self.awaiting_clocks;
+        let bytes: usize = waiting.iter().chain([&write]).map(|write| write.value.len()).sum();
+        if cx.now.since(write.at) < CLOCK_WAIT_MAX
+            && waiting.len() < WAITING_WRITES_MAX
+            && bytes <= cx.config.value_bytes_max
+        {
+            waiting.push(write);
+            return Ok(Step::Wait);
+        }
+        let text = format!(
+            "server {} does not know the cluster's time, because too few servers have sent it theirs. Start the others. \
+             Remove them only if its clock is right",
+            cx.config.name
+        );
+        Err(ResponseBody::error(ErrorCode::NotServing, text))
+    }
+
     /// Returns a write whose condition never holds. All members store and ack it like any other, and then discard it.
-    fn test_write(&mut self, star: StarId) -> Result<Step, ResponseBody> {
-        let stars = self.config.stars;
+    fn test_write(&mut self, cx: &Context<'_, impl Io>, star: StarId) -> Result<Step, ResponseBody> {
+        let stars = cx.config.stars;
         ensure(star.0 < stars, ErrorCode::BadRequest, || format!("the cluster has no shard {star}"))?;
-        let (until, count) = &mut self.shared.test_writes;
-        if self.shared.now >= *until {
-            (*until, *count) = (self.shared.now + Duration::from_secs(1), 0);
+        let (until, count) = &mut self.test_writes;
+        if cx.now >= *until {
+            (*until, *count) = (cx.now + Duration::from_secs(1), 0);
         }
         // A conflict is logged even if space is short. The status reports that shortage by itself.
-        if *count >= stars.max(TEST_WRITES_PER_SECOND) || !self.store.has_disk_room() || !self.store.keeps_reserve() {
+        if *count >= stars.max(TEST_WRITES_PER_SECOND) || !cx.store.has_disk_room() || !cx.store.keeps_reserve() {
             return Ok(Step::Reply(ResponseBody::Done));
         }
         *count += 1;
         let key = salted(format!("{INTERNAL_PREFIX}t"), star, stars);
-        let value = vec![0; self.config.value_bytes_max.min(TEST_WRITE_BYTES)].into();
+        let value = vec![0; cx.config.value_bytes_max.min(TEST_WRITE_BYTES)].into();
         Ok(write(key, Operation::Set(StoredEncoding::Raw), Condition::IfVersion(Version(1)), RequestId::Unnamed, value))
     }
+}
 
-    /// Returns the state of a shard's scrub at its leader. If it `starts`, a new pass begins first.
-    fn scrub(&mut self, star: StarId, starts: bool) -> Result<Step, ResponseBody> {
-        let replica = self.replicas.get_mut(usize::from(star.0)).filter(|replica| replica.view.is_leader());
-        let not_leader =
-            || ResponseBody::error(ErrorCode::NotServing, format!("this server does not lead shard {star}"));
-        let scrub = &mut replica.ok_or_else(not_leader)?.scrub;
-        if starts {
-            scrub.request();
-        }
-        Ok(Step::Reply(ObjectResponse::Scrub(scrub.status(self.shared.now, true)).into()))
+/// Returns the state of a shard's scrub at its leader. If it `starts`, a new pass begins first.
+fn scrub(replicas: &mut [Replica], now: Time, star: StarId, starts: bool) -> Result<Step, ResponseBody> {
+    let replica = replicas.get_mut(usize::from(star.0)).filter(|replica| replica.view.is_leader());
+    let not_leader = || ResponseBody::error(ErrorCode::NotServing, format!("this server does not lead shard {star}"));
+    let scrub = &mut replica.ok_or_else(not_leader)?.scrub;
+    if starts {
+        scrub.request();
     }
+    Ok(Step::Reply(ObjectResponse::Scrub(scrub.status(now, true)).into()))
+}
 
-    /// Returns the write that sets or removes a guard in the shard of `key`, unless nothing would change.
-    fn set_guard(&self, key: &Key, exists: bool, request_id: RequestId) -> Result<Step, ResponseBody> {
-        let guard = Guard::of(key.as_str());
-        let guard = guard.ok_or_else(|| ResponseBody::error(ErrorCode::BadRequest, "the key is in no bucket"))?;
-        let stars = self.config.stars;
-        let star = key.star(stars);
-        if self.replicas[usize::from(star.0)].guards(&self.store, stars).settled(guard) == Some(exists) {
-            return Ok(Step::Reply(ResponseBody::Done));
-        }
-        if !exists {
-            return Ok(write(guard.key(star, stars), Operation::Delete, Condition::Always, request_id, Bytes::new()));
-        }
-        let value = NewTrailer::new(ObjectInfo::default(), vec![Run::new(guard.run(), 0, 0)]).append_to(&[]);
-        let extended = Operation::Set(StoredEncoding::Extended);
-        Ok(write(guard.key(star, stars), extended, Condition::Always, request_id, value.into()))
+/// Returns the write that sets or removes a guard in the shard of `key`, unless nothing would change.
+fn set_guard(
+    replica: &Replica,
+    cx: &Context<'_, impl Io>,
+    key: &Key,
+    exists: bool,
+    request_id: RequestId,
+) -> Result<Step, ResponseBody> {
+    let guard = Guard::of(key.as_str());
+    let guard = guard.ok_or_else(|| ResponseBody::error(ErrorCode::BadRequest, "the key is in no bucket"))?;
+    let stars = cx.config.stars;
+    let star = key.star(stars);
+    if replica.guards(&*cx.store, stars).settled(guard) == Some(exists) {
+        return Ok(Step::Reply(ResponseBody::Done));
     }
+    if !exists {
+        return Ok(write(guard.key(star, stars), Operation::Delete, Condition::Always, request_id, Bytes::new()));
+    }
+    let value = NewTrailer::new(ObjectInfo::default(), vec![Run::new(guard.run(), 0, 0)]).append_to(&[]);
+    let extended = Operation::Set(StoredEncoding::Extended);
+    Ok(write(guard.key(star, stars), extended, Condition::Always, request_id, value.into()))
+}
 
-    fn hold_value(&self, runs: &[RunId], now_ms: u64) -> Result<Bytes, ResponseBody> {
-        check_run_count(runs.len())?;
-        check_unreserved(runs.iter().copied())?;
-        let runs = if self.config.has_bug(ObjectBug::HoldKeepsNothing) { &[] } else { runs };
-        let mut info = ObjectInfo::default();
-        info.expires_ms = Expiry::AfterMs(self.config.hold_ttl.as_millis() as u64).deadline_ms(now_ms);
-        Ok(NewTrailer::new(info, runs.iter().map(|id| Run::new(*id, 0, 0)).collect()).append_to(&[]).into())
-    }
+fn hold_value(config: &NodeConfig, runs: &[RunId], now_ms: u64) -> Result<Bytes, ResponseBody> {
+    check_run_count(runs.len())?;
+    check_unreserved(runs.iter().copied())?;
+    let runs = if config.has_bug(ObjectBug::HoldKeepsNothing) { &[] } else { runs };
+    let mut info = ObjectInfo::default();
+    info.expires_ms = Expiry::AfterMs(config.hold_ttl.as_millis() as u64).deadline_ms(now_ms);
+    Ok(NewTrailer::new(info, runs.iter().map(|id| Run::new(*id, 0, 0)).collect()).append_to(&[]).into())
+}
 
-    /// Deletes the keys of a list, all of whose stars can be read.
-    pub(crate) fn delete_listed<E: Effects<Message>>(&mut self, effects: &mut E, list: &List) {
-        let (keys, more): (Vec<CompactString>, bool) = list.keys(&self.store);
-        if keys.is_empty() {
-            return effects.reply(list.token, &ObjectResponse::Deleted { count: 0, more }.into(), &[]);
-        }
-        let keys: Vec<Key> = keys.into_iter().map(Key::new).collect();
-        for key in &keys {
-            let (replica, mut cx) = self.parts(key.star(self.config.stars).0.into(), effects);
-            if let Some(refusal) = replica.refuse_native(&cx, key, Condition::Always) {
-                return cx.answer(Asker::Client(list.token), &refusal, &[]);
-            }
-        }
-        if let Some(refusal) = self.refuse_overload(0).or_else(|| self.shared.gathers.refuse(keys.len())) {
-            return effects.reply(list.token, &refusal, &[]);
-        }
-        let gather = self.shared.gathers.open_deletes(list.token, keys.len(), more);
-        for (key, index) in keys.into_iter().zip(0..) {
-            let operation = Operation::Delete;
-            let condition = Condition::Always;
-            let request_id = RequestId::Unnamed;
-            let write = NewWrite { key, operation, condition, request_id, value: Bytes::new(), is_admitted: true };
-            self.begin(effects, Asker::Part { gather, index }, write);
-        }
-    }
+/// Returns whether a request needs the time, and this server knows too few clocks.
+fn awaits_clocks(cx: &Context<'_, impl Io>, request: &ObjectRequest) -> bool {
+    let clock = &cx.shared.wall_clock;
+    // A hold that ends early only fails its upload, so uploads continue while most servers are down.
+    let sets_lifetime = matches!(request, ObjectRequest::Put { .. });
+    (has_lifetime(request) || matches!(request, ObjectRequest::Time))
+        && (clock.expects_reports(cx.now, cx.config) || sets_lifetime && !clock.knows_enough())
+        && !cx.config.has_bug(ObjectBug::DeadlineWithoutMajority)
 }
 
 /// Keeps a client from setting a guard by a reference to its run.

@@ -4,19 +4,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use bytes::Bytes;
 use star_core::{
     ClusterState,
-    ids::{Epoch, ServerId},
+    ids::{Epoch, ServerId, StarId},
     protocol::Effects,
     store::Store,
     time::{ClusterTime, Time},
 };
 
-use super::{ObjectBug, clock_wait::WAIT_MAX};
+use super::{ObjectBug, requests::CLOCK_WAIT_MAX};
 use crate::{
     config::NodeConfig,
     message::{Body, Message},
-    node::StarNode,
 };
 
 /// Clocks that differ by no more than this agree. A smaller step of a clock is no jump.
@@ -76,7 +76,7 @@ pub(crate) struct WallClock {
     /// The peers that have been sent this server's time in this round.
     informed: BTreeSet<ServerId>,
     next_round: Time,
-    /// See [`StarNode::plant_set_without_time`].
+    /// See [`crate::StarNode::plant_set_without_time`].
     pub(super) omits_set_times: bool,
 }
 
@@ -86,7 +86,22 @@ impl WallClock {
         self.steady.map_or(0, |own| own.at(now))
     }
 
-    fn set_own(&mut self, config: &NodeConfig, own: Reading) {
+    pub(crate) fn set_earliest(&mut self, unix_ms: u64) {
+        self.earliest_ms = unix_ms;
+    }
+
+    pub(crate) fn omit_set_times(&mut self) {
+        self.omits_set_times = true;
+    }
+
+    /// Restores the result of [`Self::lead_ms`] after a restart.
+    pub(crate) fn restore_lead(&mut self, now: Time, lead_ms: u64) {
+        self.agreed.get_or_insert(Reading { unix_ms: self.own_ms(now).saturating_sub(lead_ms), taken_at: now });
+        self.keep_agreed_time(now);
+    }
+
+    pub(crate) fn set_own(&mut self, config: &NodeConfig, now: Time, unix_ms: u64) {
+        let own = Reading { unix_ms, taken_at: now };
         let steady_ms = self.own_ms(own.taken_at);
         let has_jumped = own.unix_ms > steady_ms.saturating_add(SKEW_MAX_MS) || own.unix_ms < self.earliest_ms;
         let is_ignored = self.electorate.size == 1 && has_jumped && steady_ms >= self.earliest_ms.max(1);
@@ -111,7 +126,7 @@ impl WallClock {
     }
 
     /// Returns by how much the own clock is ahead of the agreed time, if it is certainly wrong.
-    fn lead_ms(&self, now: Time) -> Option<u64> {
+    pub(crate) fn lead_ms(&self, now: Time) -> Option<u64> {
         self.own?.at(now).checked_sub(self.agreed?.at(now)).filter(|lead_ms| *lead_ms > LEAD_MIN_MS)
     }
 
@@ -133,7 +148,7 @@ impl WallClock {
     }
 
     /// Counts one clock for each of the `voters`, or else for each machine. Write threads share the clock of their first.
-    fn set_electorate(&mut self, now: Time, config: &NodeConfig, cluster: &ClusterState, voters: &[String]) {
+    pub(crate) fn set_electorate(&mut self, now: Time, config: &NodeConfig, cluster: &ClusterState, voters: &[String]) {
         let has_voters = voters.len() >= VOTERS_MIN;
         let is_member = |id| cluster.stars.iter().any(|view| view.is_member(id));
         let machines = cluster.present().filter(|server| {
@@ -151,7 +166,7 @@ impl WallClock {
         // It was the time of another majority.
         self.relayed.take_if(|_| size != self.electorate.size);
         self.electorate = Electorate { size, includes_own: !own.is_empty(), peers };
-        self.complete_at.get_or_insert(now + WAIT_MAX);
+        self.complete_at.get_or_insert(now + CLOCK_WAIT_MAX);
         self.keep_agreed_time(now);
     }
 
@@ -220,7 +235,7 @@ impl WallClock {
     }
 
     /// Returns a warning if this server's clock has jumped, or is far from those of more than half of its peers.
-    pub(crate) fn skew_warning(&self, now: Time) -> Option<String> {
+    fn skew_warning(&self, now: Time) -> Option<String> {
         if let Some(lead_s) = self.lead_ms(now).map(|lead_ms| (lead_ms + 500) / 1000) {
             return Some(if self.electorate.size == 1 {
                 format!(
@@ -253,74 +268,46 @@ impl WallClock {
         let skew = describe(*skews.get(skews.len().checked_sub(1)? / 2)?, ["ahead of", "behind"])?;
         Some(format!("its clock is {skew} those of the other servers: synchronize the clocks, as with NTP"))
     }
-}
-
-impl<S: Store> StarNode<S> {
-    /// Tells the protocol that the wall clock showed `unix_ms`, in milliseconds since 1970, at `now`. Without this nothing expires.
-    pub fn set_wall_clock(&mut self, now: Time, unix_ms: u64) {
-        self.shared.wall_clock.set_own(&self.config, Reading { unix_ms, taken_at: now });
-    }
-
-    /// Sets a time that has certainly passed. A single server follows a jump of its clock only if that was behind this time.
-    pub fn set_earliest_time(&mut self, unix_ms: u64) {
-        self.shared.wall_clock.earliest_ms = unix_ms;
-    }
-
-    /// Returns by how many milliseconds this server's clock is ahead of the time that most clocks agreed on, if that is over a minute.
-    pub fn clock_lead_ms(&self, now: Time) -> Option<u64> {
-        self.shared.wall_clock.lead_ms(now)
-    }
-
-    /// Restores the result of [`Self::clock_lead_ms`] after a restart. Call it after [`Self::set_wall_clock`], before the next input.
-    pub fn restore_clock_lead(&mut self, now: Time, lead_ms: u64) {
-        let clock = &mut self.shared.wall_clock;
-        clock.agreed.get_or_insert(Reading { unix_ms: clock.own_ms(now).saturating_sub(lead_ms), taken_at: now });
-        clock.keep_agreed_time(now);
-    }
-
-    /// Returns the cluster's time, as far as this server knows it.
-    pub fn cluster_time(&self, now: Time) -> ClusterTime {
-        self.shared.wall_clock.time(now, &self.config)
-    }
-
-    /// Chooses the clocks that count, after a change of the servers or of the voters.
-    pub(crate) fn choose_clocks(&mut self) {
-        let Some(cluster) = &self.shared.cluster else { return };
-        let voters = self.plane.as_ref().map_or(&[][..], |plane| &plane.voters);
-        self.shared.wall_clock.set_electorate(self.shared.now, &self.config, cluster, voters);
-    }
 
     /// Returns a warning if objects seem due, and nothing can expire.
-    pub(crate) fn stalled_expiry_warning(&self) -> Option<String> {
-        let now = self.shared.now;
-        let time = self.cluster_time(now);
-        let has_due = self.replicas.iter().any(|one| self.store.catalog(one.star).due(time.now_ms).next().is_some());
-        (has_due && time.reached_ms == 0 && !self.shared.wall_clock.expects_reports(now, &self.config)).then(|| {
+    fn stalled_expiry_warning(&self, now: Time, config: &NodeConfig, store: &impl Store) -> Option<String> {
+        let time = self.time(now, config);
+        let has_due = (0..config.stars).any(|star| store.catalog(StarId(star)).due(time.now_ms).next().is_some());
+        (has_due && time.reached_ms == 0 && !self.expects_reports(now, config)).then(|| {
             "nothing expires, because it knows the clocks of no majority: start the other servers. Remove them only if its own clock is right"
                 .into()
         })
     }
 
+    /// Returns the most urgent warning about the clocks.
+    pub(crate) fn warning(&self, now: Time, config: &NodeConfig, store: &impl Store) -> Option<String> {
+        self.skew_warning(now).or_else(|| self.stalled_expiry_warning(now, config, store))
+    }
+
     /// Sends this server's time to each other server once in a second, and at once to a new one.
     ///
     /// Links send their keep-alives in the same ticks, so the reports wake no server.
-    pub(crate) fn send_wall_clock<E: Effects<Message>>(&mut self, effects: &mut E) {
-        let now = self.shared.now;
-        let clock = &mut self.shared.wall_clock;
-        let Some((own, cluster)) = clock.own.zip(self.shared.cluster.as_ref()) else { return };
-        if now >= clock.next_round {
-            clock.informed.clear();
-            clock.next_round = now.next_second();
+    pub(crate) fn send_reports(
+        &mut self,
+        now: Time,
+        config: &NodeConfig,
+        cluster: &ClusterState,
+        effects: &mut impl Effects<Message>,
+    ) {
+        let Some(own) = self.own else { return };
+        if now >= self.next_round {
+            self.informed.clear();
+            self.next_round = now.next_second();
         }
-        for peer in cluster.present().filter(|peer| peer.id != self.config.me) {
-            if !clock.informed.insert(peer.id) {
+        for peer in cluster.present().filter(|peer| peer.id != config.me) {
+            if !self.informed.insert(peer.id) {
                 continue;
             }
-            let clocks = u16::try_from(clock.electorate.size).ok().filter(|_| clock.knows_all());
-            let complete = clock.agreed.map(|_| (clocks.unwrap_or(0), clock.time(now, &self.config)));
-            let report = self.replicas[0].message(Body::WallClock { unix_ms: own.at(now), complete });
+            let clocks = u16::try_from(self.electorate.size).ok().filter(|_| self.knows_all());
+            let complete = self.agreed.map(|_| (clocks.unwrap_or(0), self.time(now, config)));
+            let body = Body::WallClock { unix_ms: own.at(now), complete };
             // It must count before the shard has a view.
-            effects.send(peer.id, &Message { epoch: Epoch(1), ..report });
+            effects.send(peer.id, &Message { star: StarId(0), epoch: Epoch(1), body, tail: Bytes::new() });
         }
     }
 }

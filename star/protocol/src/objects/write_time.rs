@@ -3,12 +3,11 @@
 //! The members' medians differ by the delays of their reports. A completed write has reached every member, so the lower bound keeps
 //! a later write from getting an earlier time.
 
-use star_core::store::{Modified, Store};
+use star_core::store::Modified;
 
 use super::{ObjectBug, wall_clock::Reading};
 use crate::{
     context::{Context, Io},
-    node::StarNode,
     replica::Replica,
 };
 
@@ -28,7 +27,7 @@ pub(crate) struct WriteClock {
 enum CachedMedian {
     #[default]
     Invalid,
-    /// See [`StarNode::plant_set_without_time`].
+    /// See [`crate::StarNode::plant_set_without_time`].
     Disabled,
     Valid(Reading),
 }
@@ -91,12 +90,5 @@ impl Replica {
             self.write_clock.median = CachedMedian::Valid(Reading { unix_ms, taken_at: cx.now });
         }
         Some(unix_ms)
-    }
-}
-
-impl<S: Store> StarNode<S> {
-    /// Plants a bug for tests of real processes: from the next tick on, a SET records no time.
-    pub fn plant_set_without_time(&mut self) {
-        self.shared.wall_clock.omits_set_times = true;
     }
 }

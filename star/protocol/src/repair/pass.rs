@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use star_core::{key::Key, protocol::Effects, store::Store, time::Time};
+use star_core::{key::Key, store::Store, time::Time};
 
-use crate::{message::Message, node::StarNode};
+use crate::replica::Replica;
 
 /// The limits of the window, in requests.
 const WINDOW_MIN: usize = 16;
@@ -51,40 +51,56 @@ impl RepairPass {
     pub(super) fn on_timeout(&mut self) {
         self.growth = 0;
     }
+
+    /// Returns as many repairs as the window allows, unless the pass pauses.
+    pub(crate) fn due_repairs(&mut self, now: Time, store: &impl Store, replicas: &[Replica]) -> Option<DueRepairs> {
+        self.is_due = false;
+        if now < self.paused_until || !store.accepts_repairs() {
+            return None;
+        }
+        let running = || replicas.iter().flat_map(|replica| replica.disk.value_repairs.running());
+        let count = (WINDOW_MIN + self.growth).saturating_sub(running().count());
+        let bytes = running().map(u64::from).sum();
+        let keys = store.damaged_keys(self.after.as_ref(), count);
+        Some(DueRepairs { is_at_end: keys.len() < count, keys: keys.into_iter(), bytes })
+    }
+
+    /// Records that the repair of a key has begun.
+    pub(crate) fn advance(&mut self, key: Key) {
+        self.after = Some(key);
+    }
+
+    /// Starts the next pass if these repairs were the last.
+    pub(crate) fn finish(&mut self, now: Time, begun: &DueRepairs, replicas: &[Replica]) {
+        // The store marks further keys as others are repaired, so only a pass without effect is followed by a pause.
+        if begun.is_at_end
+            && self.after.take().is_some()
+            && !std::mem::take(&mut self.has_progress)
+            && replicas.iter().all(|replica| replica.disk.value_repairs.running().next().is_none())
+        {
+            *self = Self { paused_until: now + PASS_PAUSE, ..Self::default() };
+        }
+    }
 }
 
-impl<S: Store> StarNode<S> {
-    /// Begins as many repairs as the window allows.
-    pub(crate) fn repair_values<E: Effects<Message>>(&mut self, effects: &mut E) {
-        let pass = &mut self.shared.repair_pass;
-        pass.is_due = false;
-        if self.shared.now < pass.paused_until || !self.store.accepts_repairs() {
-            return;
+/// The damaged keys for which the window has space.
+pub(crate) struct DueRepairs {
+    keys: std::vec::IntoIter<Key>,
+    /// The bytes of the values in flight.
+    bytes: u64,
+    /// Whether these keys end the pass.
+    is_at_end: bool,
+}
+
+impl DueRepairs {
+    /// Returns the next key to repair, unless too many bytes are in flight.
+    pub(crate) fn next_key(&mut self, store: &impl Store) -> Option<Key> {
+        let key = self.keys.next()?;
+        if self.bytes >= IN_FLIGHT_BYTES_MAX {
+            self.is_at_end = false;
+            return None;
         }
-        let running = || self.replicas.iter().flat_map(|replica| replica.disk.value_repairs.running());
-        let count = (WINDOW_MIN + pass.growth).saturating_sub(running().count());
-        let mut bytes: u64 = running().map(u64::from).sum();
-        let keys = self.store.damaged_keys(pass.after.as_ref(), count);
-        let is_at_end = keys.len() < count;
-        for key in keys {
-            if bytes >= IN_FLIGHT_BYTES_MAX {
-                return;
-            }
-            bytes += self.store.summary(&key).map_or(0, |summary| summary.value_bytes as u64);
-            let (replica, mut cx) = self.parts(key.star(self.config.stars).0.into(), effects);
-            if replica.view.exists() {
-                replica.repair_value(&mut cx, &key);
-            }
-            self.shared.repair_pass.after = Some(key);
-        }
-        let pass = &mut self.shared.repair_pass;
-        // The store marks further keys as others are repaired, so only a pass without effect is followed by a pause.
-        if is_at_end
-            && pass.after.take().is_some()
-            && !std::mem::take(&mut pass.has_progress)
-            && self.replicas.iter().all(|replica| replica.disk.value_repairs.running().next().is_none())
-        {
-            *pass = RepairPass { paused_until: self.shared.now + PASS_PAUSE, ..RepairPass::default() };
-        }
+        self.bytes += store.summary(&key).map_or(0, |summary| summary.value_bytes as u64);
+        Some(key)
     }
 }
