@@ -37,7 +37,7 @@ pub struct Summary {
 pub async fn summaries(client: &StarClient) -> Result<Vec<Summary>, S3Error> {
     let store = Store::new(client.clone());
     let mut summaries = Vec::new();
-    for bucket in store.buckets().await? {
+    for bucket in store.buckets().all().await? {
         summaries.push(Summary {
             name: bucket.name.clone(),
             created_ms: bucket.created_ms,
@@ -45,7 +45,7 @@ pub async fn summaries(client: &StarClient) -> Result<Vec<Summary>, S3Error> {
             has_object_lock: bucket.has_object_lock,
             public: bucket.describe_public(),
             quota: bucket.quota,
-            usage: if bucket.quota.is_some() { Some(store.usage(&bucket.name).await?) } else { None },
+            usage: if bucket.quota.is_some() { Some(store.quotas().usage(&bucket.name).await?) } else { None },
         });
     }
     Ok(summaries)
@@ -54,20 +54,25 @@ pub async fn summaries(client: &StarClient) -> Result<Vec<Summary>, S3Error> {
 /// Scans a bucket for its usage. With a quota, the result also corrects the recorded usage.
 pub async fn measure(client: &StarClient, name: &str) -> Result<Usage, S3Error> {
     let store = Store::new(client.clone());
-    let bucket = store.bucket(name).await?;
-    if bucket.quota.is_some() { store.reconcile_usage(name).await } else { store.measure(&bucket).await }
+    let bucket = store.buckets().get(name).await?;
+    if bucket.quota.is_some() {
+        store.quotas().reconcile_usage(name).await
+    } else {
+        store.quotas().measure(&bucket).await
+    }
 }
 
 /// Sets a bucket's quota and returns its usage, or with `None` removes the quota.
 pub async fn set_quota(client: &StarClient, name: &str, quota: Option<Quota>) -> Result<Option<Usage>, S3Error> {
-    Store::new(client.clone()).set_quota(name, quota).await
+    Store::new(client.clone()).quotas().set(name, quota).await
 }
 
 /// Enables a bucket's ACLs, unless its ownership controls are set.
 pub async fn enable_acls(client: &StarClient, name: &str) -> Result<(), S3Error> {
     let store = Store::new(client.clone());
-    if store.bucket(name).await?.access.ownership.is_none() {
+    if store.buckets().get(name).await?.access.ownership.is_none() {
         store
+            .buckets()
             .change_ownership(name, |bucket| _ = bucket.access.ownership.get_or_insert(Ownership::BucketOwnerPreferred))
             .await?;
     }
@@ -80,11 +85,11 @@ pub async fn enable_acls(client: &StarClient, name: &str) -> Result<(), S3Error>
 pub async fn deny_rules(client: &StarClient, previous: &[DenyRule]) -> Result<Vec<DenyRule>, S3Error> {
     let store = Store::new(client.clone());
     let of_bucket = async |name: &str| {
-        let Some(bucket) = store.bucket_or_restrictions(name).await? else { return Ok(Vec::new()) };
+        let Some(bucket) = store.buckets().bucket_or_restrictions(name).await? else { return Ok(Vec::new()) };
         Ok::<_, S3Error>(bucket.policy()?.map_or_default(|policy| policy.deny_rules(name, bucket.is_versioned())))
     };
     let mut rules = Vec::new();
-    for name in store.bucket_names().await? {
+    for name in store.buckets().names().await? {
         match of_bucket(&name).await {
             Err(error) if error.code == Code::InternalError => {
                 rules.extend(previous.iter().filter(|rule| rule.bucket == name).cloned());
@@ -97,17 +102,19 @@ pub async fn deny_rules(client: &StarClient, previous: &[DenyRule]) -> Result<Ve
 
 /// Returns the names under which a bucket may exist, or have left its restrictions, in ascending order.
 pub async fn names_with_records(client: &StarClient) -> Result<Vec<String>, S3Error> {
-    Store::new(client.clone()).bucket_names().await
+    Store::new(client.clone()).buckets().names().await
 }
 
 /// Returns whether a bucket exists.
 pub async fn exists(client: &StarClient, name: &str) -> Result<bool, S3Error> {
-    Ok(Store::new(client.clone()).find_bucket(name).await?.is_some())
+    Ok(Store::new(client.clone()).buckets().find(name).await?.is_some())
 }
 
 /// Returns the ids of the client keys that the denies in a bucket's policy name. A deleted bucket may have left such denies.
 pub async fn denied_keys(client: &StarClient, name: &str) -> Result<Vec<String>, S3Error> {
-    let Some(bucket) = Store::new(client.clone()).bucket_or_restrictions(name).await? else { return Ok(Vec::new()) };
+    let Some(bucket) = Store::new(client.clone()).buckets().bucket_or_restrictions(name).await? else {
+        return Ok(Vec::new());
+    };
     let named = bucket.policy()?.into_iter().flat_map(|policy| policy.key_ids());
     Ok(named.filter(|(_, is_denied)| *is_denied).map(|(id, _)| id.clone()).collect())
 }

@@ -49,7 +49,7 @@ pub async fn put(
     object.check_size()?;
     let write = async move |store: &Store, _: &Bucket, name: &Name| {
         let name = Name::new(name.bucket(), name.key())?;
-        let old = store.stat(name.as_str()).await?;
+        let old = store.cluster.stat(name.as_str()).await?;
         let old_version = version_of(old.as_ref());
         if !condition.holds(old_version) {
             return Ok(CasOutcome::Conflict(old_version));
@@ -59,11 +59,11 @@ pub async fn put(
             Some(old) => Preconditions { if_match: Some(&old.meta.etag), ..Preconditions::default() },
             None => Preconditions { if_none_match: Some("*"), ..Preconditions::default() },
         };
-        if let Err(error) = store.put(&name, &staged, &mut object, conditions).await {
+        if let Err(error) = store.objects().put(&name, &staged, &mut object, conditions).await {
             return conflict(store, &name, error).await;
         }
         // If another write has followed, a condition on the returned version must fail.
-        let own = store.stat(name.as_str()).await?.filter(|new| new.meta.etag == etag);
+        let own = store.cluster.stat(name.as_str()).await?.filter(|new| new.meta.etag == etag);
         Ok(CasOutcome::Written(own.map_or(old_version.next(), |own| own.info.version)))
     };
     run(client, key, write).await
@@ -72,14 +72,14 @@ pub async fn put(
 /// Deletes the object of `key` if `condition` holds. Returns `None` if it has none.
 pub async fn delete(client: &StarClient, key: &str, condition: Condition) -> Result<Option<CasOutcome>, S3Error> {
     let delete = async move |store: &Store, bucket: &Bucket, name: &Name| {
-        let old = store.stat(name.as_str()).await?;
+        let old = store.cluster.stat(name.as_str()).await?;
         let version = version_of(old.as_ref());
         if !condition.holds(version) {
             return Ok(Some(CasOutcome::Conflict(version)));
         }
         let Some(old) = old else { return Ok(None) };
         let etag = (condition != Condition::Always).then_some(old.meta.etag.as_str());
-        match store.delete(bucket, name, Delete { etag, ..Delete::default() }).await {
+        match store.objects().delete(bucket, name, Delete { etag, ..Delete::default() }).await {
             Ok(_) => Ok(Some(CasOutcome::Written(version.next()))),
             Err(error) => conflict(store, name, error).await.map(Some),
         }
@@ -105,7 +105,7 @@ async fn conflict(store: &Store, name: &Name, error: S3Error) -> Result<CasOutco
     if !matches!(error.code, Code::PreconditionFailed | Code::NoSuchKey) {
         return Err(error);
     }
-    Ok(CasOutcome::Conflict(version_of(store.stat(name.as_str()).await?.as_ref())))
+    Ok(CasOutcome::Conflict(version_of(store.cluster.stat(name.as_str()).await?.as_ref())))
 }
 
 /// Runs a change on a thread of its own, because a store cannot move between threads. Then records the bucket's usage.
@@ -120,10 +120,10 @@ async fn run<T: Send + 'static>(
     let runtime = Handle::current();
     let work = move || {
         let store = Store::new(client).with_quotas(Arc::default());
-        let bucket = runtime.block_on(store.bucket(name.bucket()))?;
+        let bucket = runtime.block_on(store.buckets().get(name.bucket()))?;
         let _turn = bucket.quota.map(|_| QUOTA_TURN.lock());
         let result = runtime.block_on(LocalSet::new().run_until(Box::pin(change(&store, &bucket, &name))));
-        runtime.block_on(store.report_now(&bucket));
+        runtime.block_on(store.quotas().report_now(&bucket));
         result
     };
     spawn_blocking(work).await.map_err(|error| Code::InternalError.because(error.to_string()))?

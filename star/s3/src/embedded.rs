@@ -44,12 +44,12 @@ impl Service {
 
     /// Describes all buckets, whatever a caller may see.
     pub async fn summaries(&self) -> Result<Vec<Summary>, S3Error> {
-        buckets::summaries(&self.worker.store.client).await
+        buckets::summaries(&self.worker.store.cluster.client).await
     }
 
     /// Returns the cluster's time in milliseconds since 1970.
     pub async fn now_ms(&self) -> Result<u64, S3Error> {
-        Ok(self.worker.store.time().await?.now_ms)
+        Ok(self.worker.store.cluster.time().await?.now_ms)
     }
 
     /// Rolls back the next keys behind `after`, with the rights of `caller`. The first page is behind the empty text.
@@ -59,7 +59,7 @@ impl Service {
 
     /// Waits briefly until the recorded usage of a bucket includes this service's writes. Call it before the process ends.
     pub async fn await_usage_report(&self, bucket: &str) {
-        self.worker.store.await_report(bucket).await;
+        self.worker.store.quotas().await_report(bucket).await;
     }
 
     /// Responds to a request in path style, as if `caller` had signed it.

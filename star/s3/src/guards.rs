@@ -16,8 +16,9 @@ const REPAIR_EVERY: Duration = Duration::from_secs(3600);
 ///
 /// A bucket whose record is damaged, or has an unknown format, stays as it is.
 async fn repair(store: &Store) -> Result<(), S3Error> {
-    let names = store.bucket_names().await?;
-    let results = stream::iter(&names).map(|name| store.align_guard(name)).buffer_unordered(BUCKETS_IN_FLIGHT);
+    let buckets = store.buckets();
+    let names = buckets.names().await?;
+    let results = stream::iter(&names).map(|name| buckets.align_guard(name)).buffer_unordered(BUCKETS_IN_FLIGHT);
     let results: Vec<_> = results.collect().await;
     results.into_iter().filter_map(Result::err).find(|error| error.code != Code::InternalError).map_or(Ok(()), Err)
 }

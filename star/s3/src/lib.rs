@@ -113,11 +113,11 @@ impl Default for Settings {
 
 /// Creates a bucket, unless it exists. Objects whose keys begin with its name and a slash then belong to it.
 pub async fn create_bucket(client: &StarClient, name: &str) -> Result<(), S3Error> {
-    store::Store::new(client.clone()).create_bucket(name, None, false, true).await.map(drop)
+    store::Store::new(client.clone()).buckets().create(name, None, false, true).await.map(drop)
 }
 
 /// Returns the names of all buckets.
 pub async fn bucket_names(client: &StarClient) -> Result<Vec<String>, S3Error> {
-    let buckets = store::Store::new(client.clone()).buckets().await?;
+    let buckets = store::Store::new(client.clone()).buckets().all().await?;
     Ok(buckets.iter().map(|bucket| bucket.name.clone()).collect())
 }

@@ -132,7 +132,7 @@ pub fn is_part_of_bucket(prefix: &str) -> bool {
 pub async fn version_of_content(client: &StarClient, key: &str) -> Result<Option<String>, S3Error> {
     let record = Records::parse(key).filter(|record| record.kind == Records::Versions);
     let Some(name) = record.and_then(|record| record.name) else { return Ok(None) };
-    Store::new(client.clone()).version_of_content(&name, key).await
+    Store::new(client.clone()).merger().version_of_content(&name, key).await
 }
 
 /// Returns the prefixes of system keys that cover the records of the objects under `prefix`, in ascending order.
@@ -319,13 +319,13 @@ impl Merger {
             return Ok(());
         }
         let bucket = self.bucket_for(version.name.bucket(), std::slice::from_ref(&version.entry)).await?;
-        Box::pin(self.store.add_noncurrent(&bucket, version)).await
+        Box::pin(self.store.merger().add_noncurrent(&bucket, version)).await
     }
 
     /// Restores a record with the role [`Role::Bucket`].
     pub async fn bucket(&self, key: &str, value: &[u8]) -> Result<Merged, S3Error> {
         let Some(record) = Records::parse(key) else { return Ok(Merged::Unchanged) };
-        let merged = Box::pin(self.store.merge_bucket(record.bucket, value, self.options)).await?;
+        let merged = Box::pin(self.store.buckets().merge(record.bucket, value, self.options)).await?;
         self.remember(record.bucket, Some(Rc::new(merged.bucket)));
         self.withheld.replace(merged.withheld);
         Ok(merged.outcome)
@@ -342,7 +342,7 @@ impl Merger {
         let Some(name) = Some(classify(key)).filter(is_of_versions).and_then(|record| record.bucket) else {
             return Ok(false);
         };
-        Ok(self.store.find_bucket(&name).await?.is_some_and(|bucket| !bucket.is_versioned()))
+        Ok(self.store.buckets().find(&name).await?.is_some_and(|bucket| !bucket.is_versioned()))
     }
 
     /// Says that the backup has an object under `key` which is not restored, so that the key does not count as deleted.
@@ -360,7 +360,7 @@ impl Merger {
         self.differences.borrow_mut().add_object(&name, SavedObject::Version);
         let saved = Object::new(key, info.clone());
         let (plan, version) =
-            Box::pin(self.store.plan_object(&name, &saved, self.last_record_ms.get(), self.options)).await?;
+            Box::pin(self.store.merger().plan_object(&name, &saved, self.last_record_ms.get(), self.options)).await?;
         if matches!(plan, Plan::Ordinary | Plan::Overwrite) {
             self.differences.borrow_mut().add_object(&name, SavedObject::Ordinary);
         } else if version.is_some() {
@@ -372,7 +372,9 @@ impl Merger {
     /// Keeps the object of a key in a versioned bucket as a version. Call it before replacing that object.
     pub async fn before_overwrite(&self, key: &str) -> Result<(), S3Error> {
         match self.in_versioned_bucket(key).await? {
-            Some((bucket, name)) if !self.options.dry_run => Box::pin(self.store.record_object(&bucket, &name)).await,
+            Some((bucket, name)) if !self.options.dry_run => {
+                Box::pin(self.store.versions().record_object(&bucket, &name)).await
+            }
             _ => Ok(()),
         }
     }
@@ -397,7 +399,8 @@ impl Merger {
             let is_missed = self.differences.borrow().may_be_missed(&name);
             let may_be_lost = is_missed || self.missing.borrow().may_contain(name.as_str());
             let object = self.differences.borrow().object(&name);
-            let merged = self.store.merge_versions(&bucket, &name, &entries, object, may_be_lost, self.options).await;
+            let merged =
+                self.store.merger().merge_versions(&bucket, &name, &entries, object, may_be_lost, self.options).await;
             let (outcomes, newest) = merged.map_err(|error| error.about(name.as_str()))?;
             self.add_merged(&name, &entries, (&outcomes, &newest), may_be_lost).await?;
             Ok::<_, S3Error>(outcomes)
@@ -416,7 +419,7 @@ impl Merger {
         if self.versioned_bucket(name).await?.is_none() {
             self.differences.borrow_mut().late_buckets.insert(name.to_owned());
         }
-        let (outcome, bucket) = self.store.versioned_bucket(name, needs_lock, self.options).await?;
+        let (outcome, bucket) = self.store.buckets().versioned_bucket(name, needs_lock, self.options).await?;
         // After a dry run's change, only the cache has the settings.
         let cached = self.versioned.borrow().get(name).cloned().flatten();
         let is_known = self.options.dry_run && cached.is_some_and(|cached| cached.has_object_lock || !needs_lock);
@@ -438,7 +441,7 @@ impl Merger {
         let cached = self.versioned.borrow().get(name).cloned();
         match cached {
             Some(found) => Ok(found),
-            None => Ok(self.remember(name, self.store.find_bucket(name).await?)),
+            None => Ok(self.remember(name, self.store.buckets().find(name).await?)),
         }
     }
 
@@ -484,7 +487,7 @@ impl Merger {
         }
         if first.content.is_none() {
             self.differences.borrow_mut().add(name.clone(), None);
-        } else if let Some(version) = Box::pin(self.store.version_of_entry(name, first)).await? {
+        } else if let Some(version) = Box::pin(self.store.merger().version_of_entry(name, first)).await? {
             self.differences.borrow_mut().add(name.clone(), Some(version));
         }
         Ok(())
@@ -500,7 +503,7 @@ impl Merger {
             return None;
         }
         let settle = async |(name, saved): (Name, Option<SavedVersion>)| {
-            let status = Box::pin(self.store.settle_current(&name, saved.as_ref(), self.options)).await;
+            let status = Box::pin(self.store.merger().settle_current(&name, saved.as_ref(), self.options)).await;
             Some(CurrentOutcome { object: name.as_str().to_owned(), status: status.transpose()? })
         };
         Some(join_all(batch.into_iter().map(settle)).await.into_iter().flatten().collect())

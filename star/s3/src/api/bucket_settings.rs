@@ -51,7 +51,7 @@ impl Stored {
 
 /// Returns the settings of all buckets, also where a policy denies reading them. The client needs admin rights.
 pub async fn read_all(client: &StarClient) -> Result<Vec<Stored>, S3Error> {
-    Ok(Store::new(client.clone()).buckets().await?.iter().map(|bucket| Stored::new(bucket)).collect())
+    Ok(Store::new(client.clone()).buckets().all().await?.iter().map(|bucket| Stored::new(bucket)).collect())
 }
 
 /// Fails if no bucket accepts these lifecycle rules, CORS rules or tags. It accepts any other document.

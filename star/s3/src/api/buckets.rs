@@ -38,7 +38,8 @@ pub(super) async fn create(call: &Call, found: Option<&Bucket>, source: &mut Sou
         call.authorize(found, action, name)?;
     }
     // As in Amazon's first region, creating a bucket again is no error, unless that would drop a setting.
-    let is_new = call.store().create_bucket(name, region.map(str::to_owned), has_object_lock, call.is_admin()).await?;
+    let is_new =
+        call.store().buckets().create(name, region.map(str::to_owned), has_object_lock, call.is_admin()).await?;
     call.record.set_changes_bucket(is_new);
     let has_tags = tags.is_empty() || found.is_some_and(|bucket| bucket.tags == tags);
     let has_ownership = asked.is_none() || found.is_some_and(|bucket| bucket.access.ownership == asked);
@@ -70,7 +71,7 @@ pub(super) async fn delete(call: &Call, bucket: &Bucket) -> Result<Response> {
     if bucket.has_restrictions_of_manager() {
         call.authorize_by(Right::Manage, Some(bucket), Action::DeleteBucket, &bucket.name)?;
     }
-    call.store().delete_bucket(&bucket.name, call.is_admin()).await?;
+    call.store().buckets().delete(&bucket.name, call.is_admin(), &call.store().quotas()).await?;
     if policy::may_have_deny(bucket) {
         policy::publish_denies(call).await?;
     }
@@ -82,11 +83,11 @@ async fn visible_names(call: &Call) -> Result<Vec<String>> {
     let may_list_all = call.check_limits(None, Action::ListAllMyBuckets, "*");
     if !call.has_key_policy() {
         may_list_all?;
-        let mut names = call.store().bucket_names().await?;
+        let mut names = call.store().buckets().names().await?;
         names.retain(|name| call.has_right(Right::Any, name));
         return Ok(names);
     }
-    let mut names = call.store().bucket_names().await?;
+    let mut names = call.store().buckets().names().await?;
     let Err(refusal) = may_list_all else { return Ok(names) };
     // As in MinIO, the key then sees the buckets that it may locate, or whose top level it may list.
     let mut listing = call.request.clone();
@@ -110,7 +111,7 @@ pub(super) async fn list(call: &Call) -> Result<Response> {
     for name in names {
         let is_wanted = name.as_str() > after && name.starts_with(prefix.unwrap_or_default());
         if is_wanted
-            && let Some(bucket) = call.store().find_bucket(&name).await?
+            && let Some(bucket) = call.store().buckets().find(&name).await?
             && request.parameter("bucket-region").is_none_or(|wanted| wanted == region(call, &bucket))
         {
             if buckets.children.len() as u64 == limit {
@@ -169,9 +170,9 @@ pub(super) async fn set_versioning(call: &Call, configuration: &Element) -> Resu
         bucket.versioning = versioning;
         Ok(())
     };
-    call.store().update_bucket(&call.request.bucket, change).await?;
+    call.store().buckets().update(&call.request.bucket, change).await?;
     // With versions, a deny forbids native clients more.
-    if policy::may_have_deny(&*call.store().bucket(&call.request.bucket).await?) {
+    if policy::may_have_deny(&*call.store().buckets().get(&call.request.bucket).await?) {
         policy::publish_denies(call).await?;
     }
     Ok(Response::default())

@@ -86,7 +86,7 @@ impl Call {
 
     /// Changes the settings of the request's bucket.
     pub(super) async fn configure(&self, change: impl Fn(&mut Bucket)) -> Result<()> {
-        self.store().configure_bucket(&self.request.bucket, change).await
+        self.store().buckets().configure(&self.request.bucket, change).await
     }
 
     /// Reads the body as XML, and refuses elements that the operation would not apply. An empty body is an empty element.
@@ -294,7 +294,7 @@ impl Call {
     ) -> Result<Target> {
         let action = action.on_version(version_id);
         let name = Name::new(bucket, key)?;
-        let found = self.store().find_bucket(bucket).await?;
+        let found = self.store().buckets().find(bucket).await?;
         let attempt = Attempt { version_id, ..self.attempt(action, name.as_str()) }.deferring();
         let of_bucket = found.as_deref().and_then(|bucket| bucket.policy().ok().flatten());
         let mut is_deferred =
@@ -353,13 +353,13 @@ impl Call {
         version_id: Option<&str>,
         range: Option<ByteRange>,
     ) -> Result<Found> {
-        let found = self.store().find(&target.bucket, &target.name, version_id, range).await;
+        let found = self.store().objects().find(&target.bucket, &target.name, version_id, range).await;
         if !target.is_deferred {
             return found;
         }
         let attempt = self.attempt_on(target, target.action);
         if is_planted("tags-of-current-version")
-            && let Ok(current) = Box::pin(self.store().find(&target.bucket, &target.name, None, None)).await
+            && let Ok(current) = Box::pin(self.store().objects().find(&target.bucket, &target.name, None, None)).await
         {
             return self.decide(target, attempt, Some(&current.object.meta.labels)).and(found);
         }
@@ -387,8 +387,11 @@ impl Call {
             }
             change(labels)
         };
-        let result =
-            self.store().change_labels(&target.bucket, &target.name, self.request.version_id()?, checked).await;
+        let result = self
+            .store()
+            .objects()
+            .change_labels(&target.bucket, &target.name, self.request.version_id()?, checked)
+            .await;
         let missing = [Code::NoSuchKey, Code::NoSuchVersion, Code::MethodNotAllowed];
         if result.as_ref().is_err_and(|error| missing.contains(&error.code)) {
             self.decide(target, attempt, None)?;

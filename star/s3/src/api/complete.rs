@@ -48,9 +48,9 @@ fn object_etag(named: &Named) -> String {
 
 pub(super) async fn upload(call: &Rc<Call>, target: &Target, source: &mut Source) -> Result<Response> {
     let list = call.read_xml(source).await?;
-    let mut upload = call.store().upload(&target.name, upload_id(call)).await?;
+    let mut upload = call.store().uploads().get(&target.name, upload_id(call)).await?;
     let named = parse(list)?;
-    let early = put::announce(target, &mut upload.object, call.store().time().await?.now_ms);
+    let early = put::announce(target, &mut upload.object, call.store().cluster.time().await?.now_ms);
     let call = Rc::clone(call);
     let target = target.clone();
     let work = async move {
@@ -58,7 +58,7 @@ pub(super) async fn upload(call: &Rc<Call>, target: &Target, source: &mut Source
         let Completed { etag, checksum, version_id } = match Box::pin(complete(&call, &target, upload, &named)).await {
             Ok(completed) => completed,
             // Another attempt of the client may have succeeded.
-            Err(error) => match call.store().upload(name, upload_id(&call)).await?.state {
+            Err(error) => match call.store().uploads().get(name, upload_id(&call)).await?.state {
                 UploadState::Completed(completed) if completed.etag == object_etag(&named) => completed,
                 _ => return Err(error),
             },
@@ -87,7 +87,9 @@ async fn complete(call: &Call, target: &Target, mut upload: Upload, named: &Name
     });
     // An attempt may have stopped after its write. Joining the parts again could take so long that a wrong version id is announced.
     let earlier = match (&receipt, &upload.state) {
-        (Some(receipt), UploadState::Completing { .. }) => store.find_attempt(&target.bucket, name, receipt).await?,
+        (Some(receipt), UploadState::Completing { .. }) => {
+            store.objects().find_attempt(&target.bucket, name, receipt).await?
+        }
         _ => None,
     };
     let Object { meta, .. } = match earlier {
@@ -95,7 +97,7 @@ async fn complete(call: &Call, target: &Target, mut upload: Upload, named: &Name
         None => Box::pin(join_parts(call, target, &mut upload, named, receipt)).await?,
     };
     let completed = Completed { etag: meta.etag, checksum: meta.checksum, version_id: meta.version_id };
-    store.set_upload_state(name, &mut upload, UploadState::Completed(completed.clone())).await.map(|_| completed)
+    store.uploads().set_state(name, &mut upload, UploadState::Completed(completed.clone())).await.map(|_| completed)
 }
 
 /// Writes the object, and returns its description.
@@ -110,7 +112,7 @@ async fn join_parts(
     let store = call.store();
     let parts = {
         let _memory = call.worker.shared.buffers.reserve(STORED_PARTS_BYTES).await?;
-        select(store.parts(name, upload).await?, named)?
+        select(store.uploads().parts(name, upload).await?, named)?
     };
     let mut object = describe(&call.request, upload, &parts)?;
     object.meta.etag = object_etag(named);
@@ -118,14 +120,14 @@ async fn join_parts(
 
     let _memory = call.worker.shared.buffers.reserve(object.info.size).await?;
     let sources: Vec<_> = parts.into_iter().map(|part| (part.key, part.object.info.version)).collect();
-    let staged = store.client.concatenate(name.as_str(), &sources).await?;
+    let staged = store.cluster.client.concatenate(name.as_str(), &sources).await?;
     // From here on, an abort is refused.
-    let since_ms = store.time().await?.now_ms;
-    let is_marked = store.set_upload_state(name, upload, UploadState::Completing { since_ms }).await?;
+    let since_ms = store.cluster.time().await?.now_ms;
+    let is_marked = store.uploads().set_state(name, upload, UploadState::Completing { since_ms }).await?;
     ensure!(is_marked, SlowDown, "another request completes or aborts the upload");
-    if let Err(error) = store.put(name, &staged, &mut object, target.preconditions(&call.request)).await {
+    if let Err(error) = store.objects().put(name, &staged, &mut object, target.preconditions(&call.request)).await {
         if error.is_refusal() || error.is_no_space {
-            store.set_upload_state(name, upload, UploadState::Open).await?;
+            store.uploads().set_state(name, upload, UploadState::Open).await?;
         }
         return Err(error);
     }

@@ -125,30 +125,31 @@ async fn prepare(call: &Call, target: &Target, copy: &mut Object) -> Result<(Fou
         copy.meta.labels.tags = meta.labels.tags;
     }
     call.authorize_labels(target, &copy.meta.labels)?;
-    call.store().reserve_object(&target.bucket, &target.name, info.size).await?;
+    call.store().quotas().reserve_object(&target.bucket, &target.name, info.size).await?;
     copy.info.encoding = info.encoding;
     copy.check_size()?;
     Ok((source, algorithm.or(meta.checksum.map(|checksum| checksum.algorithm))))
 }
 
 pub(super) async fn object(call: &Rc<Call>, target: &Target) -> Result<Response> {
-    let mut copy = headers::new_object(&call.request, &target.bucket, call.store().time().await?.reached_ms)?;
+    let mut copy = headers::new_object(&call.request, &target.bucket, call.store().cluster.time().await?.reached_ms)?;
     copy.meta.receipt = receipt(call, target, &copy);
     let prepared = Box::pin(prepare(call, target, &mut copy)).await;
     // An earlier attempt may be why that has failed: it may have filled the quota, or replaced its own source.
     if let Some(receipt) = &copy.meta.receipt
-        && let Some(earlier) = Box::pin(call.store().find_attempt(&target.bucket, &target.name, receipt)).await?
+        && let Some(earlier) =
+            Box::pin(call.store().objects().find_attempt(&target.bucket, &target.name, receipt)).await?
     {
         return Ok(result("CopyObjectResult", None, &earlier));
     }
     let (mut source, algorithm) = prepared?;
-    let early = put::announce(target, &mut copy, call.store().time().await?.now_ms);
+    let early = put::announce(target, &mut copy, call.store().cluster.time().await?.now_ms);
     let call = Rc::clone(call);
     let target = target.clone();
     let work = async move {
         let staged = transfer(&call, &mut source, &target.name, algorithm, &mut copy).await?;
         let etag = copy.meta.etag.clone();
-        call.store().put(&target.name, &staged, &mut copy, target.preconditions(&call.request)).await?;
+        call.store().objects().put(&target.name, &staged, &mut copy, target.preconditions(&call.request)).await?;
         // A concurrent attempt may have copied another version of the source.
         let source_version_id = source.object.meta.version_id.as_deref().filter(|_| copy.meta.etag == etag);
         Ok(result("CopyObjectResult", source_version_id, &copy))
@@ -176,7 +177,7 @@ pub(super) async fn part(call: &Rc<Call>, target: &Target) -> Result<Response> {
     let work = async move {
         let staged =
             transfer(&call, &mut source, &name, upload.checksum.map(|method| method.algorithm), &mut part).await?;
-        call.store().put_part(&name, (&upload, number), &staged, &mut part).await?;
+        call.store().uploads().put_part(&name, (&upload, number), &staged, &mut part).await?;
         Ok(result("CopyPartResult", source.object.meta.version_id.as_deref(), &part))
     };
     Response::default().keep_alive_during(work).await

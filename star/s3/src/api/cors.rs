@@ -105,14 +105,14 @@ pub(super) async fn preflight(worker: &Worker, request: &Request) -> Result<Resp
         asked.ok_or_else(|| Code::InvalidRequest.because("OPTIONS needs Origin and Access-Control-Request-Method"))?;
     let headers = request.joined("access-control-request-headers");
     // The request is not signed, so the error does not say whether the bucket exists.
-    let bucket = if request.bucket.is_empty() { None } else { worker.store.find_bucket(&request.bucket).await? };
+    let bucket = if request.bucket.is_empty() { None } else { worker.store.buckets().find(&request.bucket).await? };
     let response = allow(configuration(worker, bucket.as_deref()), origin, method, &headers);
     response.ok_or_else(|| Code::AccessDenied.because("no CORS rule of the bucket allows this request"))
 }
 
 /// Returns the headers to add to any other response.
 pub(super) async fn headers(worker: &Worker, request: &Request) -> HeaderMap {
-    let bucket = match worker.store.find_bucket(&request.bucket).await {
+    let bucket = match worker.store.buckets().find(&request.bucket).await {
         // The bucket's own rules may allow less than the default.
         Err(error) if !error.is_refusal() => return HeaderMap::new(),
         found => found.ok().flatten(),

@@ -35,7 +35,7 @@ pub(super) async fn object(call: &Call, target: &Target) -> Result<Response> {
         size: request.number_header("x-amz-if-match-size")?,
         modified_ms: time(request.header("x-amz-if-match-last-modified-time"))?,
     };
-    let Deleted { version_id, is_marker } = call.store().delete(bucket, name, delete).await?;
+    let Deleted { version_id, is_marker } = call.store().objects().delete(bucket, name, delete).await?;
     Ok(Response::no_content()
         .with_optional(VERSION_ID, version_id)
         .with_optional("x-amz-delete-marker", is_marker.then_some("true")))
@@ -114,7 +114,7 @@ async fn delete_of_key(call: &Call, key: Cow<'_, str>, indexed: Vec<(usize, Dele
     }
     if let Some(Target { bucket, name, .. }) = found {
         let deletes: Vec<_> = allowed.iter().map(|(_, delete)| *delete).collect();
-        let results = allowed.into_iter().zip(call.store().delete_each(&bucket, &name, &deletes).await);
+        let results = allowed.into_iter().zip(call.store().objects().delete_each(&bucket, &name, &deletes).await);
         described.extend(results.map(|((index, delete), result)| finish(index, delete, result)));
     }
     described

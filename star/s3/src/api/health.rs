@@ -37,7 +37,10 @@ impl Probe {
         }
         // A listing needs every star.
         if self == Self::Ready
-            && !matches!(tokio::time::timeout(READY_WITHIN, worker.store.client.list("/", None, 1)).await, Ok(Ok(_)))
+            && !matches!(
+                tokio::time::timeout(READY_WITHIN, worker.store.cluster.client.list("/", None, 1)).await,
+                Ok(Ok(_))
+            )
         {
             return Err(Code::SlowDown.because("the cluster does not serve all keys. `star status` shows why"));
         }

@@ -39,7 +39,7 @@ pub(super) async fn set(call: &Call, body: Element) -> Result<Response> {
         bucket.lifecycle = Some(configuration.clone());
         Ok(())
     };
-    call.store().update_bucket(&call.request.bucket, change).await.map(|_| Response::default())
+    call.store().buckets().update(&call.request.bucket, change).await.map(|_| Response::default())
 }
 
 /// Adds the header that says when the current object expires.

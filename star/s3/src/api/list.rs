@@ -105,7 +105,7 @@ pub(super) async fn objects(call: &Call, bucket: &Bucket) -> Result<Response> {
         quoted_etag: object.quoted_etag(),
         size: object.info.size,
     };
-    let rows = call.store().list_objects_as(page.query, summarize).await?;
+    let rows = call.store().listings().list_objects_as(page.query, summarize).await?;
     let start = start.map(|start| page.text(start));
     let last = page.last(&rows).map(|(key, _)| key);
     let root = Element::new("ListBucketResult").field("Name", &bucket.name).field("MaxKeys", page.size());
@@ -137,7 +137,7 @@ pub(super) async fn versions(call: &Call, bucket: &Bucket) -> Result<Response> {
         InvalidArgument,
         "version-id-marker needs a key-marker"
     );
-    let rows = call.store().list_versions(page.query, after_id).await?;
+    let rows = call.store().listings().list_versions(page.query, after_id).await?;
     let root = Element::new("ListVersionsResult")
         .field("Name", &bucket.name)
         .field("MaxKeys", page.size())
@@ -161,7 +161,7 @@ pub(super) async fn versions(call: &Call, bucket: &Bucket) -> Result<Response> {
 pub(super) async fn uploads(call: &Call, bucket: &Bucket) -> Result<Response> {
     let page = Page::new(call, bucket, Action::ListBucketMultipartUploads, call.request.parameter("key-marker"))?;
     let after_id = call.request.parameter("upload-id-marker").filter(|id| !id.is_empty());
-    let rows = call.store().list_uploads(page.query, after_id).await?;
+    let rows = call.store().uploads().list(page.query, after_id).await?;
     let root = Element::new("ListMultipartUploadsResult")
         .field("Bucket", &bucket.name)
         .field("MaxUploads", page.size())

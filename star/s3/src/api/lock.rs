@@ -112,7 +112,7 @@ pub(super) async fn configure(call: &Call, configuration: &Element) -> Result<Re
         );
         bucket.configure_lock(default, call.is_admin())
     };
-    call.store().update_bucket(&call.request.bucket, change).await.map(|_| Response::default())
+    call.store().buckets().update(&call.request.bucket, change).await.map(|_| Response::default())
 }
 
 async fn read<T>(call: &Call, target: &Target, part: impl Fn(Labels) -> Option<T>) -> Result<T> {
@@ -140,7 +140,7 @@ pub(super) async fn retention(call: &Call, target: &Target) -> Result<Response> 
 
 pub(super) async fn set_retention(call: &Call, target: &Target, source: &mut Source) -> Result<Response> {
     let body = call.read_xml(source).await?;
-    let reached_ms = call.store().time().await?.reached_ms;
+    let reached_ms = call.store().cluster.time().await?.reached_ms;
     let new = parse_retention(body.text_of("Mode"), body.text_of("RetainUntilDate"), Code::MalformedXML, reached_ms)?;
     let change = |labels: &mut Labels| {
         let old = std::mem::replace(&mut labels.retention, new);

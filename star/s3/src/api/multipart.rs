@@ -31,10 +31,10 @@ pub(super) async fn create(call: &Call, target: &Target) -> Result<Response> {
         }
         _ => return Err(Code::InvalidRequest.because("the checksum's type does not suit its algorithm")),
     };
-    let object = headers::new_object(&call.request, bucket, call.store().time().await?.reached_ms)?;
+    let object = headers::new_object(&call.request, bucket, call.store().cluster.time().await?.reached_ms)?;
     call.authorize_labels(target, &object.meta.labels)?;
-    call.store().reserve_object(bucket, name, 0).await?;
-    let id = call.store().create_upload(name, object, checksum, call.key_id()).await?;
+    call.store().quotas().reserve_object(bucket, name, 0).await?;
+    let id = call.store().uploads().create(name, object, checksum, call.key_id()).await?;
     let result = Element::new("InitiateMultipartUploadResult").field("Bucket", name.bucket()).field("Key", name.key());
     Ok(Response::xml(&result.field("UploadId", id))
         .with_optional("x-amz-checksum-algorithm", algorithm.map(Algorithm::name))
@@ -44,7 +44,7 @@ pub(super) async fn create(call: &Call, target: &Target) -> Result<Response> {
 pub(super) async fn upload_and_number(call: &Call, target: &Target) -> Result<(Upload, u64)> {
     let number = call.request.number_parameter("partNumber")?.unwrap_or(0);
     ensure!((1..=Part::NUMBER_MAX).contains(&number), InvalidArgument, "partNumber must be 1 to {}", Part::NUMBER_MAX);
-    Ok((call.store().unfinished_upload(&target.name, upload_id(call)).await?, number))
+    Ok((call.store().uploads().unfinished(&target.name, upload_id(call)).await?, number))
 }
 
 pub(super) async fn put_part(call: &Call, target: &Target, source: &mut Source) -> Result<Response> {
@@ -52,19 +52,19 @@ pub(super) async fn put_part(call: &Call, target: &Target, source: &mut Source) 
     let mut part = Object::default();
     let algorithm = upload.checksum.map(|method| method.algorithm);
     let staged = put::receive(call, &target.name, source, algorithm, None, &mut part).await?;
-    call.store().put_part(&target.name, (&upload, number), &staged, &mut part).await?;
+    call.store().uploads().put_part(&target.name, (&upload, number), &staged, &mut part).await?;
     Ok(put::written(&part))
 }
 
 pub(super) async fn abort(call: &Call, target: &Target) -> Result<Response> {
-    call.store().abort_upload(&target.name, upload_id(call)).await.map(|()| Response::no_content())
+    call.store().uploads().abort(&target.name, upload_id(call)).await.map(|()| Response::no_content())
 }
 
 pub(super) async fn list_parts(call: &Call, Target { bucket, name, .. }: &Target) -> Result<Response> {
     let after = call.request.number_parameter("part-number-marker")?.unwrap_or(0);
     let limit = call.request.number_parameter("max-parts")?.unwrap_or(PARTS_PER_PAGE).min(PARTS_PER_PAGE) as usize;
-    let upload = call.store().unfinished_upload(name, upload_id(call)).await?;
-    let mut parts = call.store().parts(name, &upload).await?;
+    let upload = call.store().uploads().unfinished(name, upload_id(call)).await?;
+    let mut parts = call.store().uploads().parts(name, &upload).await?;
     parts.retain(|part| part.number > after);
     let is_truncated = limit > 0 && parts.len() > limit;
     parts.truncate(limit);

@@ -101,7 +101,7 @@ pub(super) async fn replace(call: &Call, new: Option<(&str, &Policy)>) -> Result
         had_deny.set(may_have_deny(bucket));
         bucket.replace_policy(new.map(|(text, _)| text), call.key_id(), call.is_admin())
     };
-    call.store().update_bucket(&call.request.bucket, change).await?;
+    call.store().buckets().update(&call.request.bucket, change).await?;
     if had_deny.get() || new.is_some_and(|(_, policy)| policy.has_deny()) {
         publish_denies(call).await?;
     }
@@ -117,5 +117,5 @@ pub(super) async fn publish_denies(call: &Call) -> Result<()> {
     let Some(store) = &call.settings().deny_store else { return Ok(()) };
     let failed =
         |why| Code::SlowDown.because(format!("the change holds for S3, but not for native clients yet: {why}"));
-    store.publish(&call.store().client).await.map_err(failed)
+    store.publish(&call.store().cluster.client).await.map_err(failed)
 }

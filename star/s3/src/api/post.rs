@@ -81,7 +81,7 @@ pub(super) async fn upload(
     inputs::check(&request)?;
     let call = Call::new(worker, request, identity, record.clone());
     let target = call.target(Action::PutObject, &call.request.bucket, &key).await?;
-    let mut object = headers::new_object(&call.request, &target.bucket, call.store().time().await?.reached_ms)?;
+    let mut object = headers::new_object(&call.request, &target.bucket, call.store().cluster.time().await?.reached_ms)?;
     if let Some(document) = fields.get("tagging") {
         let document = Element::parse(document.as_bytes())?;
         elements::check("PutObjectTagging", &document)?;
@@ -120,7 +120,7 @@ pub(super) async fn upload(
     }
     let staged = sink.finish(&[], &mut object).await?;
     let conditions = Preconditions { is_add_only: target.is_add_only, ..Preconditions::default() };
-    call.store().put(&target.name, &staged, &mut object, conditions).await?;
+    call.store().objects().put(&target.name, &staged, &mut object, conditions).await?;
     Ok(success(&fields, &target.name, &object, &location))
 }
 

@@ -53,7 +53,7 @@ pub(super) async fn set_block(call: &Call, body: Option<&mut Source>) -> Result<
         bucket.access.set_block(block);
         Ok(())
     };
-    call.store().update_bucket(&call.request.bucket, change).await.map(|_| response)
+    call.store().buckets().update(&call.request.bucket, change).await.map(|_| response)
 }
 
 pub(super) fn ownership(bucket: &Bucket) -> Result<Response> {
@@ -75,7 +75,7 @@ pub(super) async fn set_ownership(call: &Call, controls: &Element) -> Result<Res
         bucket.set_author(Restriction::DisabledAcls, call.is_admin() || bucket.has_acls_disabled_by_admin());
         bucket.access.ownership = Some(ownership);
     };
-    call.store().change_ownership(&call.request.bucket, set).await.map(|()| Response::default())
+    call.store().buckets().change_ownership(&call.request.bucket, set).await.map(|()| Response::default())
 }
 
 pub(super) async fn delete_ownership(call: &Call) -> Result<()> {
@@ -87,5 +87,5 @@ pub(super) async fn delete_ownership(call: &Call) -> Result<()> {
         bucket.access.ownership = None;
         Ok(())
     };
-    call.store().update_bucket(&call.request.bucket, change).await.map(drop)
+    call.store().buckets().update(&call.request.bucket, change).await.map(drop)
 }

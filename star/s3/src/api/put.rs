@@ -31,7 +31,7 @@ impl Sink {
     /// Begins a stream of at most `length` bytes.
     pub(super) fn new(call: &Call, name: &Name, length: Option<u64>, digests: Digests) -> Result<Self> {
         check_length(length.unwrap_or(0))?;
-        let writer = call.store().client.writer(name.as_str(), WriteOptions::default());
+        let writer = call.store().cluster.client.writer(name.as_str(), WriteOptions::default());
         Ok(Self { writer: SpoolingWriter::new(writer, call.worker.shared.spool.clone(), length), digests, bytes: 0 })
     }
 
@@ -87,13 +87,13 @@ pub(super) fn begin_receipt(call: &Call, target: &Target, call_id: &str, object:
 /// Refuses a write beyond the quota before its body is sent. A retry needs no space, but only its body shows that it is one.
 async fn check_quota(call: &Call, target: &Target, length: u64, receipt: Option<&ReceiptHasher>) -> Result<()> {
     let Target { bucket, name, .. } = target;
-    let Err(error) = call.store().reserve_object(bucket, name, length).await else { return Ok(()) };
+    let Err(error) = call.store().quotas().reserve_object(bucket, name, length).await else { return Ok(()) };
     let Some(receipt) = receipt.filter(|_| error.code == Code::QuotaExceeded) else { return Err(error) };
-    call.store().find_attempt(bucket, name, receipt.prefix()).await?.map(drop).ok_or(error)
+    call.store().objects().find_attempt(bucket, name, receipt.prefix()).await?.map(drop).ok_or(error)
 }
 
 pub(super) async fn object(call: &Call, target: &Target, source: &mut Source) -> Result<Response> {
-    let mut object = headers::new_object(&call.request, &target.bucket, call.store().time().await?.reached_ms)?;
+    let mut object = headers::new_object(&call.request, &target.bucket, call.store().cluster.time().await?.reached_ms)?;
     call.authorize_labels(target, &object.meta.labels)?;
     let call_id = call.request.header(INVOCATION_ID).filter(|id| !id.is_empty());
     let receipt = call_id.and_then(|id| begin_receipt(call, target, id, &object));
@@ -102,7 +102,7 @@ pub(super) async fn object(call: &Call, target: &Target, source: &mut Source) ->
         Box::pin(check_quota(call, target, length.unwrap_or(0), receipt.as_ref())).await?;
     }
     let staged = receive(call, &target.name, source, None, receipt, &mut object).await?;
-    call.store().put(&target.name, &staged, &mut object, target.preconditions(&call.request)).await?;
+    call.store().objects().put(&target.name, &staged, &mut object, target.preconditions(&call.request)).await?;
     Ok(lifecycle::add_header(written(&object), call, target, &object))
 }
 

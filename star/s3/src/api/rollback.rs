@@ -60,14 +60,14 @@ async fn run_page(run: Run<'_>, after: &str) -> Result<Page> {
     run.caller.check_expiry(Clock.unix_ms())?;
     let mut listing = run.call(Method::GET);
     listing.request.query.push(("prefix".to_owned(), prefix.clone()));
-    let found = worker.store.find_bucket(name).await?;
+    let found = worker.store.buckets().find(name).await?;
     listing.authorize(found.as_deref(), Action::ListBucketVersions, name)?;
     let bucket = found.ok_or_else(|| Bucket::missing(name))?;
     let rights = list::listing_rights(&listing, &bucket, Action::ListBucketVersions, prefix)?;
-    let now_ms = worker.store.time().await?.now_ms;
+    let now_ms = worker.store.cluster.time().await?.now_ms;
     check(&bucket, rollback.to_ms, now_ms)?;
     let query = Query { bucket: &bucket, rights, prefix, delimiter: "", after, limit: PAGE_KEYS };
-    let keys = worker.store.list_past_keys(query).await?;
+    let keys = worker.store.listings().list_past_keys(query).await?;
 
     // While the cluster is unavailable or full, each further key would wait and then fail too.
     let stopped = OnceCell::new();
@@ -156,20 +156,20 @@ impl Run<'_> {
 
     /// Limits the time that the caller has chosen, because lifecycle rules count from it.
     async fn began_ms(&self) -> Result<u64> {
-        Ok(self.rollback.began_ms.max(self.worker.store.time().await?.now_ms.saturating_sub(DAY_MS)))
+        Ok(self.rollback.began_ms.max(self.worker.store.cluster.time().await?.now_ms.saturating_sub(DAY_MS)))
     }
 
     /// Returns `None` if the key has its state of that time already.
     async fn key(&self, bucket: &Bucket, key: &str) -> Result<Option<KeyOutcome>> {
         let name = Name::listed(&bucket.name, key);
-        let plan = self.worker.store.plan_rollback(bucket, &name, self.rollback.to_ms).await?;
+        let plan = self.worker.store.rollbacks().plan(bucket, &name, self.rollback.to_ms).await?;
         // Otherwise an undo would take that delete for a later one, and bring the object back.
         if plan.has_undated_delete
             && !self.rollback.dry_run
             && !matches!(plan.step, Step::Copy(_))
             && self.call(Method::DELETE).authorize(Some(bucket), Action::DeleteObject, name.as_str()).is_ok()
         {
-            Box::pin(self.worker.store.record_native_change(bucket, &name, self.began_ms().await?)).await?;
+            Box::pin(self.worker.store.rollbacks().record_native_change(bucket, &name, self.began_ms().await?)).await?;
         }
         let outcome = |status, reason: Option<&str>| KeyOutcome {
             status,
@@ -226,6 +226,7 @@ impl Run<'_> {
         if self.rollback.dry_run {
             return Ok(());
         }
-        Box::pin(call.store().roll_back(&target.bucket, name, old, conditions, self.began_ms().await?)).await
+        Box::pin(call.store().rollbacks().roll_back(&target.bucket, name, old, conditions, self.began_ms().await?))
+            .await
     }
 }

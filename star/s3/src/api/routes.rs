@@ -103,7 +103,7 @@ fn bucket_action(operation: Operation<'_>) -> Option<Action> {
 
 async fn on_bucket(call: &Call, operation: Operation<'_>, source: &mut Source) -> Result<Response> {
     let name = &call.request.bucket;
-    let found = call.store().find_bucket(name).await?;
+    let found = call.store().buckets().find(name).await?;
     match operation {
         ("PUT", "") => return buckets::create(call, found.as_deref(), source).await,
         ("POST", "delete") => delete::check_any_allowed(call, found.as_deref())?,
@@ -151,7 +151,7 @@ async fn on_bucket(call: &Call, operation: Operation<'_>, source: &mut Source) -
         ("DELETE", "ownershipControls") => public_access::delete_ownership(call).await.map(deleted),
         ("GET", "quota") => quota::get(call, bucket).await,
         ("PUT", "quota") => quota::set(call, &call.read_xml(source).await?).await,
-        ("DELETE", "quota") => call.store().set_quota(name, None).await.map(|_| Response::no_content()),
+        ("DELETE", "quota") => call.store().quotas().set(name, None).await.map(|_| Response::no_content()),
         ("GET", "usage") => quota::measure(call, bucket).await,
         ("GET", "encryption") => {
             Err(Code::ServerSideEncryptionConfigurationNotFoundError.because("Star does not encrypt stored data"))

@@ -27,8 +27,12 @@ const PAGE_ENTRIES: usize = 1000;
 pub(crate) async fn run(store: &Store, day: Duration) {
     let interval = (day / SCANS_PER_DAY).max(INTERVAL_MIN);
     loop {
-        for name in
-            store.bucket_names().await.inspect_err(|error| warn!(%error, "cannot list the buckets")).unwrap_or_default()
+        for name in store
+            .buckets()
+            .names()
+            .await
+            .inspect_err(|error| warn!(%error, "cannot list the buckets"))
+            .unwrap_or_default()
         {
             if let Err(error) = scan_bucket(store, &name, day, interval).await {
                 warn!(bucket = name, %error, "the lifecycle rules are not applied yet; the next scan tries again");
@@ -39,19 +43,19 @@ pub(crate) async fn run(store: &Store, day: Duration) {
 }
 
 async fn scan_bucket(store: &Store, name: &str, day: Duration, interval: Duration) -> Result<()> {
-    let Some(bucket) = store.find_bucket(name).await? else { return Ok(()) };
+    let Some(bucket) = store.buckets().find(name).await? else { return Ok(()) };
     let Some(configuration) = &bucket.lifecycle else { return Ok(()) };
     // One gateway scans in each interval.
     let key = Records::Expiry.key(name, "");
-    let time = store.time().await?;
+    let time = store.cluster.time().await?;
     let interval_ms = interval.as_millis() as u64;
     // A claim that lasts longer has come from clocks that were ahead.
-    let claim = store.client.stat(&key).await?.unwrap_or_default();
+    let claim = store.cluster.client.stat(&key).await?.unwrap_or_default();
     if claim.expires_ms.is_some_and(|end_ms| end_ms <= time.now_ms + interval_ms + DAY_MS / u64::from(SCANS_PER_DAY)) {
         return Ok(());
     }
     let options = Space::Reserve.apply(WriteOptions::default().ttl(interval * 9 / 10));
-    let claimed = store.client.put(&key, "", options, Condition::IfVersion(claim.version)).await?;
+    let claimed = store.cluster.client.put(&key, "", options, Condition::IfVersion(claim.version)).await?;
     let CasOutcome::Written(_) = claimed else { return Ok(()) };
     let now_ms = time.reached_ms;
     let day_ms = (day.as_millis() as u64).max(1);
@@ -84,21 +88,25 @@ impl Scan<'_> {
                     deadline_ms = Some(after_days(since_ms.max(own_ms.unwrap_or(0)), days, day_ms));
                 }
                 match deadline_ms {
-                    Some(deadline_ms) if deadline_ms <= now_ms => store.expire(bucket, name, &object).await,
+                    Some(deadline_ms) if deadline_ms <= now_ms => store.objects().expire(bucket, name, &object).await,
                     _ => Ok(()),
                 }
             };
-            self.for_each(async |query| store.list_objects(query).await, expire).await?;
+            self.for_each(async |query| store.listings().list_objects(query).await, expire).await?;
         }
         if rule.expires_versions() && bucket.is_versioned() {
             let prune = async |name: &Name, _| Box::pin(self.prune(name)).await;
-            self.for_each(async |query| store.list_histories(query).await, prune).await?;
+            self.for_each(async |query| store.listings().list_histories(query).await, prune).await?;
         }
         if let Some(days) = rule.upload_days {
             let abort = async |name: &Name, (id, began_ms): (String, u64)| {
-                if after_days(began_ms, days, day_ms) <= now_ms { store.abort_upload(name, &id).await } else { Ok(()) }
+                if after_days(began_ms, days, day_ms) <= now_ms {
+                    store.uploads().abort(name, &id).await
+                } else {
+                    Ok(())
+                }
             };
-            self.for_each(async |query| store.list_uploads(query, None).await, abort).await?;
+            self.for_each(async |query| store.uploads().list(query, None).await, abort).await?;
         }
         Ok(())
     }
@@ -107,11 +115,11 @@ impl Scan<'_> {
     async fn first_scan_ms(&self, days: u64) -> Result<u64> {
         let Self { store, bucket, day_ms, .. } = *self;
         let key = Records::Expiry.key(&bucket.name, &format!("{}-{days}", bucket.version.0));
-        let now_ms = store.time().await?.now_ms;
+        let now_ms = store.cluster.time().await?.now_ms;
         let mut options = Space::Reserve.apply(WriteOptions::default());
         options.expiry = Expiry::AtMs(after_days(now_ms, days, day_ms).saturating_add(FIRST_SCAN_KEPT_MS));
-        store.client.put(&key, "", options, Condition::IfAbsent).await?;
-        Ok(store.client.stat(&key).await?.and_then(|info| info.modified_ms).unwrap_or(now_ms))
+        store.cluster.client.put(&key, "", options, Condition::IfAbsent).await?;
+        Ok(store.cluster.client.stat(&key).await?.and_then(|info| info.modified_ms).unwrap_or(now_ms))
     }
 
     async fn for_each<T>(
@@ -124,7 +132,7 @@ impl Scan<'_> {
             let page = next_page(Query::all(self.bucket, &self.rule.prefix, &after)).await?;
             let Some((last, _)) = page.last() else { return Ok(()) };
             after.clone_from(last);
-            let is_current = self.store.bucket(&self.bucket.name).await?.version == self.bucket.version;
+            let is_current = self.store.buckets().get(&self.bucket.name).await?.version == self.bucket.version;
             ensure!(is_current, OperationAborted, "the bucket's settings changed during the scan");
             let one = async |(key, item): Listed<T>| {
                 let name = Name::listed(&self.bucket.name, &key);
@@ -140,7 +148,7 @@ impl Scan<'_> {
 
     /// Removes the noncurrent versions that have expired, and then a delete marker that is alone.
     async fn prune(&self, name: &Name) -> Result<()> {
-        let mut history = self.store.dated_history(self.bucket, name).await?;
+        let mut history = self.store.versions().dated_history(self.bucket, name).await?;
         if self.rule.expires_noncurrent() && history.count() > 1 {
             history.date_native_write().await?;
             self.prune_noncurrent(name, &history).await?;
@@ -152,7 +160,7 @@ impl Scan<'_> {
                 change.removed.extend(alone.filter(|marker| self.is_expired_marker(name, marker)).cloned());
                 Ok((change, ()))
             };
-            self.store.change_versions(self.bucket, name, remove).await?;
+            self.store.versions().change(self.bucket, name, remove).await?;
         }
         Ok(())
     }
@@ -194,7 +202,7 @@ impl Scan<'_> {
             }
             Ok((change, ()))
         };
-        self.store.change_versions(self.bucket, name, remove).await
+        self.store.versions().change(self.bucket, name, remove).await
     }
 
     /// Returns the oldest entry that stays at any age: the current one, or the last of the rule's newer versions. `None` if all stay.

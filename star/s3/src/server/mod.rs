@@ -160,7 +160,8 @@ impl Gateway {
                     spawn_local(async move {
                         let expire = lifecycle::scan::run(&worker.store, worker.shared.settings.lifecycle_day);
                         let repair = guards::keep_repaired(&worker.store);
-                        tokio::join!(Box::pin(repair), Box::pin(expire), Box::pin(worker.store.keep_measuring()));
+                        let quotas = worker.store.quotas();
+                        tokio::join!(Box::pin(repair), Box::pin(expire), Box::pin(quotas.keep_measuring()));
                     });
                 }
                 worker.run(accepted).await;

@@ -1,4 +1,6 @@
 //! Buckets. A write reads its bucket's record afterwards, and the delete of a bucket marks it first, so one of them sees the other.
+//!
+//! *Restrictions* are the settings that only an admin may lift. They outlast a delete of the bucket by any other key.
 
 use std::{
     cell::{OnceCell, RefCell},
@@ -15,10 +17,12 @@ use star_core::{
 };
 
 use super::{
-    Access, Acl, Backoff, DefaultRetention, FormatTwo, NULL_VERSION, Name, Ownership, Position, PublicAccessBlock,
-    Quota, REMOVALS_KEPT_DAYS, Records, Restriction, Space, Store, Tags, check_bucket_name, decode, encode,
+    Access, Acl, Backoff, Cluster, DefaultRetention, FormatTwo, History, NULL_VERSION, Name, Ownership, Position,
+    PublicAccessBlock, Quota, Quotas, REMOVALS_KEPT_DAYS, Records, Space, Tags, check_bucket_name, decode, encode,
     format::is_numbered,
+    history::removals::forget_removals,
     import::copied,
+    merge_bucket::{MergedBucket, merge_existing, merge_missing},
     migrate,
     object::is_default,
     statements::{self, Statement},
@@ -28,6 +32,7 @@ use crate::{
     http::{text::DAY_MS, xml::Element},
     lifecycle::rules::{self, Rule},
     policy::{Policy, Subject},
+    restore::{MergeOptions, Merged},
 };
 
 const CACHED_MAX: usize = 256;
@@ -343,12 +348,29 @@ impl Bucket {
     }
 }
 
-impl Store {
-    pub(crate) async fn find_bucket(&self, name: &str) -> Result<Option<Rc<Bucket>>> {
+/// A restriction that any key with `--manage` may set. It is an admin's unless it is in [`Bucket::not_by_admin`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Restriction {
+    ObjectLock,
+    DefaultRetention,
+    DisabledAcls,
+    /// The statement with this fingerprint.
+    Deny(u128),
+}
+
+/// Reads and changes the records of buckets, and keeps their guards in step.
+pub(crate) struct Buckets<'a> {
+    pub(super) cluster: &'a Cluster,
+    pub(super) cache: &'a RefCell<BTreeMap<String, Rc<Bucket>>>,
+}
+
+impl Buckets<'_> {
+    pub(crate) async fn find(&self, name: &str) -> Result<Option<Rc<Bucket>>> {
         check_bucket_name(name)?;
         let key = Records::Bucket.key(name, "");
-        let Some(record) = self.client.get_ref(&key).await? else { return Ok(None) };
-        let mut cache = self.buckets.borrow_mut();
+        let Some(record) = self.cluster.client.get_ref(&key).await? else { return Ok(None) };
+        let mut cache = self.cache.borrow_mut();
         if let Some(bucket) = cache.get(name).filter(|bucket| bucket.version == record.version()) {
             return Ok(Some(Rc::clone(bucket)));
         }
@@ -361,13 +383,13 @@ impl Store {
         Ok(Some(bucket))
     }
 
-    pub(crate) async fn bucket(&self, name: &str) -> Result<Rc<Bucket>> {
-        self.find_bucket(name).await?.ok_or_else(|| Bucket::missing(name))
+    pub(crate) async fn get(&self, name: &str) -> Result<Rc<Bucket>> {
+        self.find(name).await?.ok_or_else(|| Bucket::missing(name))
     }
 
     /// Returns the names under which buckets may exist, in ascending order.
-    pub(crate) async fn bucket_names(&self) -> Result<Vec<String>> {
-        let folders = self.scan_all(SYSTEM_PREFIX, "/").await?;
+    pub(crate) async fn names(&self) -> Result<Vec<String>> {
+        let folders = self.cluster.scan_all(SYSTEM_PREFIX, "/").await?;
         let names = folders.iter().filter_map(|folder| folder.key.strip_prefix(SYSTEM_PREFIX)?.strip_suffix('/'));
         let mut names: Vec<_> = names.filter(|name| check_bucket_name(name).is_ok()).map(str::to_owned).collect();
         names.sort();
@@ -375,17 +397,17 @@ impl Store {
     }
 
     /// Returns all buckets, in ascending order.
-    pub(crate) async fn buckets(&self) -> Result<Vec<Rc<Bucket>>> {
+    pub(crate) async fn all(&self) -> Result<Vec<Rc<Bucket>>> {
         let mut buckets = Vec::new();
-        for name in self.bucket_names().await? {
+        for name in self.names().await? {
             // Records of a deleted bucket may remain.
-            buckets.extend(self.find_bucket(&name).await?);
+            buckets.extend(self.find(&name).await?);
         }
         Ok(buckets)
     }
 
     /// Returns whether the bucket is new. It gets the restrictions that a deleted one has left under its name.
-    pub(crate) async fn create_bucket(
+    pub(crate) async fn create(
         &self,
         name: &str,
         region: Option<String>,
@@ -393,18 +415,18 @@ impl Store {
         is_admin: bool,
     ) -> Result<bool> {
         // A gateway must also start on a full cluster.
-        if self.find_bucket(name).await?.is_some() {
+        if self.find(name).await?.is_some() {
             return Ok(false);
         }
         let versioning = if has_object_lock { Versioning::Enabled } else { Versioning::Never };
         let bucket = Bucket { region, versioning, has_object_lock, ..Bucket::default() };
-        let mut bucket = bucket.created_at(self.time().await?.now_ms).reopened(name);
+        let mut bucket = bucket.created_at(self.cluster.time().await?.now_ms).reopened(name);
         bucket.set_author(Restriction::ObjectLock, is_admin || !has_object_lock);
         let kept = self.kept_restrictions(name).await?;
         if let Some(kept) = &kept {
             bucket.restrict(kept);
         }
-        let is_new = self.write_bucket(None, &bucket, Space::Ordinary).await?.is_some();
+        let is_new = self.write(None, &bucket, Space::Ordinary).await?.is_some();
         if is_new {
             Box::pin(self.take_over_restrictions(name, kept.map(|kept| kept.version))).await?;
         }
@@ -412,19 +434,15 @@ impl Store {
     }
 
     /// Changes a bucket's record, and returns its new version.
-    pub(crate) async fn update_bucket(
-        &self,
-        name: &str,
-        change: impl Fn(&mut Bucket) -> Result<()>,
-    ) -> Result<Version> {
+    pub(crate) async fn update(&self, name: &str, change: impl Fn(&mut Bucket) -> Result<()>) -> Result<Version> {
         let mut backoff = Backoff::default();
         loop {
             backoff.wait().await?;
-            let old = self.bucket(name).await?;
+            let old = self.get(name).await?;
             let mut bucket = Bucket::clone(&old).reopened(name);
             change(&mut bucket)?;
             if bucket.is_versioned() && !old.is_versioned() {
-                bucket.versioned_ms = Some(Box::pin(self.time()).await?.now_ms);
+                bucket.versioned_ms = Some(Box::pin(self.cluster.time()).await?.now_ms);
             }
             ensure!(
                 encode(&bucket).len() <= RECORD_BYTES_MAX,
@@ -432,21 +450,16 @@ impl Store {
                 "the bucket's settings exceed {RECORD_BYTES_MAX} bytes"
             );
             // A full cluster must accept lifecycle rules, and the delete of a bucket.
-            if let Some(version) = self.write_bucket(Some(&old), &bucket, Space::Reserve).await? {
+            if let Some(version) = self.write(Some(&old), &bucket, Space::Reserve).await? {
                 return Ok(version);
             }
         }
     }
 
     /// Replaces a bucket's record, unless it has changed since `old`. A guard is set before its rules, and removed after them.
-    pub(super) async fn write_bucket(
-        &self,
-        old: Option<&Bucket>,
-        new: &Bucket,
-        space: Space,
-    ) -> Result<Option<Version>> {
+    async fn write(&self, old: Option<&Bucket>, new: &Bucket, space: Space) -> Result<Option<Version>> {
         let key = Records::Bucket.key(&new.name, "");
-        let write = self.write_record(&key, new, old.map_or(Version(0), |old| old.version), space);
+        let write = self.cluster.write_record(&key, new, old.map_or(Version(0), |old| old.version), space);
         if old.is_some_and(Bucket::has_rules) == new.has_rules() {
             return write.await;
         }
@@ -466,7 +479,7 @@ impl Store {
     pub(crate) async fn align_guard(&self, name: &str) -> Result<()> {
         let mut applied = None;
         loop {
-            let has_rules = self.find_bucket(name).await?.is_some_and(|bucket| bucket.has_rules());
+            let has_rules = self.find(name).await?.is_some_and(|bucket| bucket.has_rules());
             if applied.replace(has_rules) == Some(has_rules) {
                 return Ok(());
             }
@@ -477,80 +490,175 @@ impl Store {
     async fn set_guard(&self, name: &str, exists: bool) -> Result<()> {
         // Tests need the data that native writes have left under earlier releases.
         let is_exempt = test_variable("STAR_S3_UNGUARDED").is_some_and(|prefix| name.starts_with(&prefix));
-        Ok(self.client.set_guard(name, exists && !is_exempt).await?)
+        Ok(self.cluster.client.set_guard(name, exists && !is_exempt).await?)
     }
 
-    /// Like [`Self::update_bucket`], for a change that cannot fail.
-    pub(crate) async fn configure_bucket(&self, name: &str, change: impl Fn(&mut Bucket)) -> Result<()> {
+    /// Like [`Self::update`], for a change that cannot fail.
+    pub(crate) async fn configure(&self, name: &str, change: impl Fn(&mut Bucket)) -> Result<()> {
         let change = |bucket: &mut Bucket| {
             change(bucket);
             Ok(())
         };
-        self.update_bucket(name, change).await.map(drop)
+        self.update(name, change).await.map(drop)
     }
 
     /// Makes sure, after a write, that no delete of its bucket has missed it. Fails with `NoSuchBucket` if one has.
-    pub(super) async fn confirm_bucket(&self, before: &Bucket) -> Result<()> {
-        let now = self.bucket(&before.name).await?;
+    pub(super) async fn confirm(&self, before: &Bucket) -> Result<()> {
+        let now = self.get(&before.name).await?;
         ensure!(
             now.created_ms == before.created_ms,
             SlowDown,
             "the bucket was deleted and created again during the write"
         );
         if now.is_closing {
-            self.update_bucket(&now.name, |_| Ok(())).await?;
+            self.update(&now.name, |_| Ok(())).await?;
         }
         Ok(())
     }
 
     /// Deletes an empty bucket, with its unfinished uploads. Unless an admin does that, its restrictions stay under its name.
-    pub(crate) async fn delete_bucket(&self, name: &str, is_admin: bool) -> Result<()> {
+    pub(crate) async fn delete(&self, name: &str, is_admin: bool, quotas: &Quotas<'_>) -> Result<()> {
         let restrictions_key = Records::Restrictions.key(name, "");
         let mut backoff = Backoff::default();
         loop {
             backoff.wait().await?;
             // Read first, so that a delayed delete cannot replace the restrictions of a later bucket.
-            let expected = self.client.stat(&restrictions_key).await?.unwrap_or_default().version;
+            let expected = self.cluster.client.stat(&restrictions_key).await?.unwrap_or_default().version;
             let closed = RefCell::new(Bucket::default());
             let close = |bucket: &mut Bucket| {
                 bucket.is_closing = true;
                 closed.replace(bucket.clone());
                 Ok(())
             };
-            let version = self.update_bucket(name, close).await?;
+            let version = self.update(name, close).await?;
             let closed = Box::new(closed.into_inner());
-            let objects = self.client.list(&format!("{name}/"), None, 1).await?;
+            let objects = self.cluster.client.list(&format!("{name}/"), None, 1).await?;
             ensure!(objects.keys.is_empty(), BucketNotEmpty, "the bucket has objects. Delete them first");
             let histories = Records::Histories.key(name, "");
             let mut after = None;
-            while let Some(key) = self.client.list(&histories, after.as_deref(), 1).await?.keys.pop() {
+            while let Some(key) = self.cluster.client.list(&histories, after.as_deref(), 1).await?.keys.pop() {
                 let object = Name::listed(name, &key[histories.len()..]);
                 ensure!(
-                    self.history(&object).await?.count() == 0,
+                    History::read(self.cluster, &object).await?.count() == 0,
                     BucketNotEmpty,
                     "the bucket has versions or delete markers. Delete them first"
                 );
                 after = Some(key);
             }
-            self.forget_removals(name).await?;
+            forget_removals(self.cluster, name).await?;
             // Listed before the delete, so that none belongs to a later bucket of this name.
-            let mut records = self.scan_all(&Records::root(name), "").await?;
+            let mut records = self.cluster.scan_all(&Records::root(name), "").await?;
             records.retain(|entry| entry.key != restrictions_key);
             let is_recorded = match closed.restrictions().filter(|_| !is_admin) {
-                Some(kept) => self.write_record(&restrictions_key, &kept, expected, Space::Reserve).await?.is_some(),
-                None => expected == Version(0) || self.delete_version(&restrictions_key, expected).await?,
+                Some(kept) => {
+                    self.cluster.write_record(&restrictions_key, &kept, expected, Space::Reserve).await?.is_some()
+                }
+                None => expected == Version(0) || self.cluster.delete_version(&restrictions_key, expected).await?,
             };
-            if is_recorded && self.delete_version(&Records::Bucket.key(name, ""), version).await? {
-                self.forget_usage(name);
+            if is_recorded && self.cluster.delete_version(&Records::Bucket.key(name, ""), version).await? {
+                quotas.forget_usage(name);
                 if closed.has_rules() {
                     Box::pin(self.align_guard(name)).await?;
                 }
                 let keys = records.into_iter().filter_map(|entry| Some((entry.key, entry.object?.version)));
-                self.delete_versions(&keys.collect::<Vec<_>>()).await?;
+                self.cluster.delete_versions(&keys.collect::<Vec<_>>()).await?;
                 // A gateway may have reported usage since the listing.
-                self.remove_orphaned_usage(name).await?;
-                return Box::pin(copied::record_deleted_bucket(&self.client, &closed)).await;
+                quotas.remove_orphaned_usage(name).await?;
+                return Box::pin(copied::record_deleted_bucket(&self.cluster.client, &closed)).await;
             }
         }
+    }
+
+    /// Sets a bucket's ownership controls with `change`. If that enables ACLs, the bucket and its objects stay private.
+    pub(crate) async fn change_ownership(&self, name: &str, change: impl Fn(&mut Bucket)) -> Result<()> {
+        let mut is_empty = true;
+        for prefix in [format!("{name}/"), Records::Histories.key(name, ""), Records::Uploads.key(name, "")] {
+            is_empty &= self.cluster.client.list(&prefix, None, 1).await?.keys.is_empty();
+        }
+        let change = |bucket: &mut Bucket| {
+            let had_acls = bucket.access.enables_acls();
+            change(bucket);
+            if bucket.access.enables_acls() && !had_acls {
+                bucket.access.reset_acls(is_empty);
+            }
+        };
+        self.configure(name, change).await
+    }
+
+    /// Returns the restrictions that a deleted bucket has left under its name. They count only while the bucket does not exist.
+    async fn kept_restrictions(&self, name: &str) -> Result<Option<Bucket>> {
+        let key = Records::Restrictions.key(name, "");
+        let Some(found) = self.cluster.client.get(&key).await? else { return Ok(None) };
+        let mut kept = Bucket::decode(&key, &found.value)?.reopened(name);
+        kept.version = found.version;
+        Ok(Some(kept))
+    }
+
+    /// Returns a bucket, or else the restrictions that it has left.
+    pub(crate) async fn bucket_or_restrictions(&self, name: &str) -> Result<Option<Rc<Bucket>>> {
+        if let Some(bucket) = self.find(name).await? {
+            return Ok(Some(bucket));
+        }
+        match self.kept_restrictions(name).await? {
+            Some(kept) => Ok(Some(Rc::new(kept))),
+            // A new bucket may have taken them over since the first read.
+            None => self.find(name).await,
+        }
+    }
+
+    /// Removes the kept restrictions after the creation of their bucket, which has those of the `applied` version.
+    async fn take_over_restrictions(&self, name: &str, applied: Option<Version>) -> Result<()> {
+        let Some(kept) = self.kept_restrictions(name).await? else { return Ok(()) };
+        if applied != Some(kept.version) {
+            // Another bucket of this name was deleted during the creation.
+            self.configure(name, |bucket| drop(bucket.restrict(&kept))).await?;
+        }
+        self.cluster.delete_version(&Records::Restrictions.key(name, ""), kept.version).await.map(drop)
+    }
+
+    pub(crate) async fn merge(&self, name: &str, value: &[u8], options: MergeOptions) -> Result<MergedBucket> {
+        let key = Records::Bucket.key(name, "");
+        let saved = Bucket::decode(&key, value)?.reopened(name);
+        let mut backoff = Backoff::default();
+        loop {
+            backoff.wait().await?;
+            let live = self.find(name).await?;
+            let kept = if live.is_none() { self.kept_restrictions(name).await? } else { None };
+            let mut merged = match &live {
+                Some(live) => merge_existing(live, &saved, options),
+                None => merge_missing(kept.as_ref(), &saved, options),
+            };
+            if options.dry_run || live.as_ref().is_some_and(|live| encode(&merged.bucket) == encode(&**live)) {
+                return Ok(merged);
+            }
+            merged.bucket = merged.bucket.reopened(name);
+            if self.write(live.as_deref(), &merged.bucket, Space::Ordinary).await?.is_none() {
+                continue;
+            }
+            if live.is_none() {
+                self.take_over_restrictions(name, kept.map(|kept| kept.version)).await?;
+            }
+            return Ok(merged);
+        }
+    }
+
+    /// Turns on a bucket's versioning, and object lock if it `needs_lock`. Creates the bucket if it is missing.
+    pub(crate) async fn versioned_bucket(
+        &self,
+        name: &str,
+        needs_lock: bool,
+        options: MergeOptions,
+    ) -> Result<(Merged, Rc<Bucket>)> {
+        let suffices = |bucket: &Bucket| bucket.is_versioned() && (bucket.has_object_lock || !needs_lock);
+        let mut needed = match self.find(name).await? {
+            Some(bucket) if suffices(&bucket) => return Ok((Merged::Unchanged, bucket)),
+            Some(bucket) => Rc::unwrap_or_clone(bucket),
+            None => Bucket::default().created_at(self.cluster.time().await?.now_ms),
+        };
+        needed.versioning = Versioning::Enabled;
+        needed.has_object_lock |= needs_lock;
+        let options = MergeOptions { overwrite: false, ..options };
+        let merged = self.merge(name, encode(&needed).as_bytes(), options).await?;
+        Ok((merged.outcome, Rc::new(merged.bucket)))
     }
 }

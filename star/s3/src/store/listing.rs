@@ -5,10 +5,10 @@ use std::{
     sync::LazyLock,
 };
 
-use star_client::{ListEntry, ObjectInfo};
+use star_client::ObjectInfo;
 use star_core::security::Rights;
 
-use super::{Bucket, Entry, Name, Object, Position, Records, Store};
+use super::{Bucket, Cluster, Entry, Name, Object, Position, Records, Versions};
 use crate::error::Result;
 
 pub(super) const PAGE_ENTRIES: u32 = 1000;
@@ -60,19 +60,13 @@ pub(crate) struct VersionRow {
     pub(crate) marker: String,
 }
 
-impl Store {
-    pub(super) async fn scan_all(&self, prefix: &str, delimiter: &str) -> Result<Vec<ListEntry>> {
-        let mut entries: Vec<ListEntry> = Vec::new();
-        loop {
-            let page =
-                self.client.scan(prefix, delimiter, entries.last().map(|last| last.key.as_str()), PAGE_ENTRIES).await?;
-            entries.extend(page.entries);
-            if !page.more {
-                return Ok(entries);
-            }
-        }
-    }
+/// Lists the keys of a bucket.
+pub(crate) struct Listings<'a> {
+    pub(super) cluster: &'a Cluster,
+    pub(super) versions: Versions<'a>,
+}
 
+impl Listings<'_> {
     /// Lists the keys that follow `root` in the keys of Star.
     async fn scan(&self, root: &str, query: Query<'_>) -> Result<Vec<Listed<ObjectInfo>>> {
         let mut rows = Vec::<Listed<ObjectInfo>>::new();
@@ -83,7 +77,7 @@ impl Store {
             let mut after = [root, query.after].concat();
             while rows.len() < query.limit {
                 let count = PAGE_ENTRIES.min((query.limit - rows.len()) as u32);
-                let page = self.client.scan(&prefix, query.delimiter, Some(&after), count).await?;
+                let page = self.cluster.client.scan(&prefix, query.delimiter, Some(&after), count).await?;
                 for entry in page.entries {
                     after = entry.key;
                     // A readable part may lie inside a common prefix.
@@ -150,7 +144,7 @@ impl Store {
         }
         let rows_of = async |key: &str, after: Option<&str>, limit: usize| -> Result<Vec<_>> {
             let name = Name::listed(&query.bucket.name, key);
-            let history = self.dated_history(query.bucket, &name).await?;
+            let history = self.versions.dated_history(query.bucket, &name).await?;
             let position = match after {
                 Some(id) => history.position_of_marker(id).await?,
                 None => Position::MAX,

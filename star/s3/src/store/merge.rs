@@ -1,11 +1,13 @@
-//! Merges the versions of a backup into a cluster. No version is removed or changed.
+//! Merges the versions of a backup into a cluster. No version is removed or changed, so the backup's current version becomes current
+//! again by adding a version.
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 use star_client::ObjectInfo;
 
 use super::{
-    Bucket, Change, Entry, History, NULL_VERSION, Name, Object, Position, Records, SavedVersion, Store, decode,
+    Acl, Bucket, Change, Cluster, Entry, History, Labels, NULL_VERSION, Name, Object, Position, Records, Versions,
+    decode,
     format::is_numbered,
     history::index::{Head, IndexRecord},
     listing::PAGE_ENTRIES,
@@ -14,8 +16,9 @@ use super::{
 };
 use crate::{
     error::{Result, ensure},
+    http::conditions::Preconditions,
     restore::{
-        MergeOptions, NoncurrentVersion, Plan, VersionOutcome, VersionStatus,
+        CurrentStatus, MergeOptions, NoncurrentVersion, Plan, VersionOutcome, VersionStatus,
         contents::{is_same_content, relocated_id},
     },
 };
@@ -78,7 +81,13 @@ pub(crate) enum Newest {
     },
 }
 
-impl Store {
+/// Merges the versions of a backup into the histories of keys.
+pub(crate) struct Merger<'a> {
+    pub(super) cluster: &'a Cluster,
+    pub(super) versions: Versions<'a>,
+}
+
+impl Merger<'_> {
     /// Decides how to restore the object of a key in a versioned bucket. Also returns its version, if another may stay current.
     pub(crate) async fn plan_object(
         &self,
@@ -87,7 +96,7 @@ impl Store {
         last_record_ms: Option<u64>,
         options: MergeOptions,
     ) -> Result<(Plan, Option<SavedVersion>)> {
-        let history = self.history(name).await?;
+        let history = History::read(self.cluster, name).await?;
         if history.count() == 0 && history.is_new() {
             return Ok((Plan::Ordinary, None));
         }
@@ -98,7 +107,7 @@ impl Store {
             // An earlier restore leaves it as the key's object if the backup has no records of the key.
             let live_id = history.object.as_ref().and_then(|live| live.meta.content_id.as_ref());
             let is_restored = history.is_new() && live_id == Some(id);
-            let is_missing = !options.dry_run && !is_restored && self.client.stat(&key).await?.is_none();
+            let is_missing = !options.dry_run && !is_restored && self.cluster.client.stat(&key).await?.is_none();
             if is_missing && let Some((id, content_id)) = recorded_copy(&history, saved).await? {
                 return Ok((Plan::Covered, version(&id, &content_id)));
             }
@@ -135,28 +144,21 @@ impl Store {
             ensure!(status != VersionStatus::ContentMissing, SlowDown, "version {id} was deleted during its restore");
             Ok((merge.change, ()))
         };
-        self.change_versions(bucket, name, add).await
+        self.versions.change(bucket, name, add).await
     }
 
-    /// Finds the version that has a content. Unlike [`Self::history`], it neither writes nor reads the key's object, which may be damaged.
+    /// Finds the version that has a content. Unlike [`History::read`], it neither writes nor reads the key's object, which may be damaged.
     pub(crate) async fn version_of_content(&self, name: &Name, content_key: &str) -> Result<Option<String>> {
-        let index = self.scan_all(&name.index(""), "").await?.into_iter().map(|found| (Records::Index, found.key));
+        let index =
+            self.cluster.scan_all(&name.index(""), "").await?.into_iter().map(|found| (Records::Index, found.key));
         for (kind, key) in std::iter::once((Records::Histories, name.history())).chain(index) {
-            let Some(record) = self.client.get(&key).await? else { continue };
+            let Some(record) = self.cluster.client.get(&key).await? else { continue };
             let has_content = |entry: &Entry| entry.content_id().is_some_and(|id| name.content(id) == content_key);
             if let Some(entry) = entries_of(kind, &key, &record.value)?.into_iter().find(has_content) {
                 return Ok(Some(entry.id));
             }
         }
         Ok(None)
-    }
-
-    /// Records the key's object, so that a native write does not destroy it.
-    pub(crate) async fn record_object(&self, bucket: &Bucket, name: &Name) -> Result<()> {
-        let record = async |history: &History<'_>| {
-            Ok((Change { records_unrecorded: history.unrecorded.is_some(), ..Change::default() }, ()))
-        };
-        self.change_versions(bucket, name, record).await
     }
 
     /// Adds those of a key's `saved` entries that it lacks. They are in descending order.
@@ -187,7 +189,7 @@ impl Store {
                 let change = if options.dry_run { Change::default() } else { merge.change };
                 Ok((change, (merge.outcomes, merge.ceiling, newest)))
             };
-            let (of_batch, lowest, newest_of_batch) = self.change_versions(bucket, name, add).await?;
+            let (of_batch, lowest, newest_of_batch) = self.versions.change(bucket, name, add).await?;
             outcomes.extend(of_batch);
             ceiling = lowest;
             newest.get_or_insert(newest_of_batch);
@@ -196,13 +198,62 @@ impl Store {
     }
 
     /// Makes a backup's entry name its content in this cluster.
-    pub(super) async fn relocate_entry(&self, name: &Name, mut entry: Entry) -> Result<Entry> {
+    async fn relocate_entry(&self, name: &Name, mut entry: Entry) -> Result<Entry> {
         if let Some(id) = entry.content.as_mut().and_then(|content| content.id.as_mut())
-            && let Some(relocated) = relocated_id(&self.client, name, id).await?
+            && let Some(relocated) = relocated_id(&self.cluster.client, name, id).await?
         {
             *id = relocated;
         }
         Ok(entry)
+    }
+
+    /// Describes a merged entry as its backup's current version. Returns `None` for a marker, or if it is current already.
+    pub(crate) async fn version_of_entry(&self, name: &Name, entry: &Entry) -> Result<Option<SavedVersion>> {
+        let history = History::read(self.cluster, name).await?;
+        let entry = self.relocate_entry(name, entry.clone()).await?;
+        let live = history.find_recorded(&entry.id).await?.filter(|live| live.etag() == entry.etag());
+        let Some(content_id) = live.as_ref().unwrap_or(&entry).content_id() else { return Ok(None) };
+        // A dry run has not restored the content.
+        let fingerprint = self.cluster.stat(&name.content(content_id)).await?.map_or(0, |mut content| {
+            content.meta.labels = entry.labels.clone();
+            fingerprint(&content)
+        });
+        let content_id = content_id.to_owned();
+        let version = SavedVersion { id: entry.id, content_id, is_recorded: true, fingerprint, labels: entry.labels };
+        Ok((!version.is_current(&history)).then_some(version))
+    }
+
+    /// Checks that `saved` is a key's current version, or with `None` that the key is deleted. Makes it so if the options say that.
+    ///
+    /// The added version never has the id `null`, which would replace another while versioning is suspended.
+    pub(crate) async fn settle_current(
+        &self,
+        name: &Name,
+        saved: Option<&SavedVersion>,
+        options: MergeOptions,
+    ) -> Result<Option<CurrentStatus>> {
+        let history = History::read(self.cluster, name).await?;
+        if saved.map_or(history.object.is_none(), |saved| saved.is_current(&history)) {
+            return Ok(None);
+        }
+        if !options.make_current {
+            let version_id = history.newest().map(|newest| newest.id.clone());
+            let is_deleted = history.object.is_none();
+            return Ok(Some(CurrentStatus::NotCurrent {
+                version_id,
+                is_deleted,
+                is_deleted_in_backup: saved.is_none(),
+            }));
+        }
+        match saved {
+            _ if options.dry_run => {}
+            Some(saved) => {
+                let labels = saved.labels_of_copy(&history).await?;
+                self.versions.add_copy(name, &saved.content_id, labels, Preconditions::default()).await?;
+            }
+            None => self.versions.add_unique_marker(name).await?,
+        }
+        Ok(Some(CurrentStatus::MadeCurrent { is_deleted: saved.is_none() }))
     }
 }
 
@@ -418,5 +469,76 @@ impl<'a> Merge<'a> {
         self.ceiling = entry.position;
         self.change.added.push(entry);
         Ok((id, VersionStatus::Restored))
+    }
+}
+
+/// The version that is current in a backup.
+#[derive(Debug)]
+pub(crate) struct SavedVersion {
+    id: String,
+    /// Names its content in the cluster, once the versions are merged.
+    pub(crate) content_id: String,
+    /// Whether the backup has a record of it. Otherwise it is newer than all records of its key there.
+    pub(crate) is_recorded: bool,
+    fingerprint: u128,
+    labels: Labels,
+}
+
+/// Identifies what a client reads of a version, except for its id, its time, its lock and its ACL.
+fn fingerprint(Object { info, meta }: &Object) -> u128 {
+    hash(&format!("{:?}", (&meta.etag, info.size, info.encoding, &info.attributes, &meta.headers, &meta.labels.tags)))
+}
+
+impl SavedVersion {
+    /// Describes a backup's object, which the cluster has or gets as the version `id`. Returns `None` if it is current already.
+    pub(super) fn unless_current(saved: &Object, id: &str, content_id: &str, history: &History<'_>) -> Option<Self> {
+        let version = Self {
+            id: id.to_owned(),
+            content_id: content_id.to_owned(),
+            is_recorded: saved.meta.content_id.is_some(),
+            fingerprint: fingerprint(saved),
+            labels: saved.meta.labels.clone(),
+        };
+        (!version.is_current(history)).then_some(version)
+    }
+
+    /// Returns whether a backup's entries, the newest first, show that it was replaced or relabeled after its object was read.
+    pub(crate) fn is_outdated_by(&self, entries: &[Entry]) -> bool {
+        let Some((newest, older)) = entries.split_first().filter(|_| self.is_recorded) else { return false };
+        if newest.id == self.id {
+            return (&newest.labels.tags, newest.labels.acl) != (&self.labels.tags, self.labels.acl);
+        }
+        older.iter().any(|entry| entry.id == self.id)
+            || Position::of_id(&self.id).is_some_and(|position| position < newest.position)
+    }
+
+    /// Returns whether it is above a backup's newest entry, because its own was removed during the run, or is lost.
+    pub(crate) fn is_above(&self, newest: &Entry) -> bool {
+        newest.id != self.id && Position::of_id(&self.id).is_some_and(|position| position > newest.position)
+    }
+
+    /// A version that was made private since the backup counts as equal, so that no restore makes it public again.
+    fn is_current(&self, history: &History<'_>) -> bool {
+        history.object.as_ref().is_some_and(|live| {
+            fingerprint(live) == self.fingerprint && [Acl::Private, self.labels.acl].contains(&live.meta.labels.acl)
+        })
+    }
+
+    /// Returns the labels of its copy: the backup's tags, with the lock that the version has now, and no wider ACL than it has now.
+    async fn labels_of_copy(&self, history: &History<'_>) -> Result<Labels> {
+        let mut labels = Labels { origin: None, ..self.labels.clone() };
+        // A null version may have been displaced.
+        for id in [self.id.clone(), format!("{:032x}", hash(&self.content_id)), NULL_VERSION.to_owned()] {
+            if let Some(live) = history.find(&id).await?.filter(|live| live.content_id() == Some(&self.content_id)) {
+                labels.retention = live.labels.retention;
+                labels.legal_hold = live.labels.legal_hold;
+                if live.labels.acl != labels.acl {
+                    labels.acl = Acl::Private;
+                }
+                break;
+            }
+        }
+        labels.retention.take_if(|retention| retention.until_ms <= history.time.reached_ms);
+        Ok(labels)
     }
 }

@@ -1,12 +1,9 @@
 //! Merges the settings of a backup's bucket with those in a cluster.
 
-use std::rc::Rc;
-
 use star_core::planted::is_planted;
 
-use super::{Acl, Backoff, Bucket, Ownership, Records, Space, Store, Versioning, encode, statements};
+use super::{Acl, Bucket, Ownership, Versioning, encode, statements};
 use crate::{
-    error::Result,
     lifecycle::rules,
     restore::{MergeOptions, Merged},
 };
@@ -72,7 +69,7 @@ fn withhold(merged: &mut Bucket, live: &Bucket) -> Vec<&'static str> {
 }
 
 /// Merges the settings of a bucket that exists.
-fn merge_existing(live: &Bucket, saved: &Bucket, options: MergeOptions) -> MergedBucket {
+pub(super) fn merge_existing(live: &Bucket, saved: &Bucket, options: MergeOptions) -> MergedBucket {
     if options.keeps_settings {
         return MergedBucket { outcome: Merged::Unchanged, bucket: live.clone(), withheld: Vec::new() };
     }
@@ -89,7 +86,7 @@ fn merge_existing(live: &Bucket, saved: &Bucket, options: MergeOptions) -> Merge
 }
 
 /// Returns the settings of a bucket that is missing. `kept` has the restrictions that it has left.
-fn merge_missing(kept: Option<&Bucket>, saved: &Bucket, options: MergeOptions) -> MergedBucket {
+pub(super) fn merge_missing(kept: Option<&Bucket>, saved: &Bucket, options: MergeOptions) -> MergedBucket {
     let mut bucket = saved.clone();
     let kept = kept.filter(|_| !(options.overwrite && options.all_settings));
     let mut withheld = kept.map_or_default(|kept| bucket.restrict(kept));
@@ -106,52 +103,4 @@ fn merge_missing(kept: Option<&Bucket>, saved: &Bucket, options: MergeOptions) -
         }
     }
     MergedBucket { outcome: if withheld.is_empty() { Merged::Restored } else { Merged::Conflict }, bucket, withheld }
-}
-
-impl Store {
-    pub(crate) async fn merge_bucket(&self, name: &str, value: &[u8], options: MergeOptions) -> Result<MergedBucket> {
-        let key = Records::Bucket.key(name, "");
-        let saved = Bucket::decode(&key, value)?.reopened(name);
-        let mut backoff = Backoff::default();
-        loop {
-            backoff.wait().await?;
-            let live = self.find_bucket(name).await?;
-            let kept = if live.is_none() { self.kept_restrictions(name).await? } else { None };
-            let mut merged = match &live {
-                Some(live) => merge_existing(live, &saved, options),
-                None => merge_missing(kept.as_ref(), &saved, options),
-            };
-            if options.dry_run || live.as_ref().is_some_and(|live| encode(&merged.bucket) == encode(&**live)) {
-                return Ok(merged);
-            }
-            merged.bucket = merged.bucket.reopened(name);
-            if self.write_bucket(live.as_deref(), &merged.bucket, Space::Ordinary).await?.is_none() {
-                continue;
-            }
-            if live.is_none() {
-                self.take_over_restrictions(name, kept.map(|kept| kept.version)).await?;
-            }
-            return Ok(merged);
-        }
-    }
-
-    /// Turns on a bucket's versioning, and object lock if it `needs_lock`. Creates the bucket if it is missing.
-    pub(crate) async fn versioned_bucket(
-        &self,
-        name: &str,
-        needs_lock: bool,
-        options: MergeOptions,
-    ) -> Result<(Merged, Rc<Bucket>)> {
-        let suffices = |bucket: &Bucket| bucket.is_versioned() && (bucket.has_object_lock || !needs_lock);
-        let mut needed = match self.find_bucket(name).await? {
-            Some(bucket) if suffices(&bucket) => return Ok((Merged::Unchanged, bucket)),
-            Some(bucket) => Rc::unwrap_or_clone(bucket),
-            None => Bucket::default().created_at(self.time().await?.now_ms),
-        };
-        needed.versioning = Versioning::Enabled;
-        needed.has_object_lock |= needs_lock;
-        let options = MergeOptions { overwrite: false, ..options };
-        let merged = self.merge_bucket(name, encode(&needed).as_bytes(), options).await?;
-        Ok((merged.outcome, Rc::new(merged.bucket)))
-    }
 }

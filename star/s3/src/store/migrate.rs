@@ -17,9 +17,10 @@ use star_client::Version;
 use star_core::object::{RunId, SYSTEM_PREFIX};
 
 use super::{
-    Bucket, Entry, FormatTwo, History, Name, Ownership, Position, Restriction, Store, decode, encode,
+    Bucket, Cluster, Entry, FormatTwo, History, Name, Ownership, Position, Restriction, decode, encode,
     history::{
-        index::{Head, Intent},
+        has_revision,
+        index::{Head, Intent, alias_key},
         inline::Inline,
     },
     statements,
@@ -72,15 +73,15 @@ pub(super) fn decode_list(key: &str, record: &[u8]) -> Result<(Head, Vec<String>
 }
 
 /// Converts the list that a key has at `revision`, so that its intent can be carried out.
-pub(super) async fn read_list(store: &Store, name: &Name, revision: Version, record: &[u8]) -> Result<Head> {
+pub(super) async fn read_list(cluster: &Cluster, name: &Name, revision: Version, record: &[u8]) -> Result<Head> {
     let (mut head, content_ids) = decode_list(&name.history(), record)?;
     let mut garbage = Vec::new();
     for id in &content_ids {
-        garbage.extend(store.key_with_version(name.content(id)).await?);
+        garbage.extend(cluster.key_with_version(name.content(id)).await?);
     }
     // Once the intent is gone, a restore may have brought these contents back.
     if let Some(intent) = &mut head.intent
-        && store.has_revision(name, revision).await?
+        && has_revision(cluster, name, revision).await?
     {
         intent.garbage = garbage;
     }
@@ -88,8 +89,12 @@ pub(super) async fn read_list(store: &Store, name: &Name, revision: Version, rec
 }
 
 /// Returns where a listing continues behind an id that was deleted from a list, unless the next older entry is gone too.
-pub(super) async fn position_of_deleted(history: &History<'_>, store: &Store, id: &str) -> Result<Option<Position>> {
-    let alias = store.read_record::<ListAlias>(&store.alias_key(history.name, id)?).await?;
+pub(super) async fn position_of_deleted(
+    history: &History<'_>,
+    cluster: &Cluster,
+    id: &str,
+) -> Result<Option<Position>> {
+    let alias = cluster.read_record::<ListAlias>(&alias_key(cluster, history.name, id)?).await?;
     let Some(older_id) = alias.and_then(|(_, alias)| alias.older_id) else { return Ok(None) };
     Ok(history.find(&older_id).await?.map(|older| older.position.just_above()))
 }

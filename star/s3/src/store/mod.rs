@@ -2,9 +2,7 @@
 
 mod access;
 mod buckets;
-mod clock;
-mod current;
-mod delete;
+mod cluster;
 mod format;
 mod history;
 pub(crate) mod import;
@@ -14,11 +12,10 @@ mod merge_bucket;
 mod migrate;
 mod names;
 mod object;
+mod objects;
 mod position;
 mod quota;
-mod read;
 mod receipt;
-mod restrictions;
 mod retention;
 mod rollback;
 mod statements;
@@ -26,37 +23,36 @@ mod statements;
 mod tests;
 mod uploads;
 mod versions;
-mod write;
 
 use std::{cell::RefCell, collections::BTreeMap, rc::Rc, sync::Arc, time::Duration};
 
-use futures_util::{StreamExt, TryStreamExt, stream};
 use serde::{Serialize, de::DeserializeOwned};
-use star_client::{CasOutcome, Condition, StarClient, Version, WriteOptions};
-use star_core::{session::random_number, time::ClusterTime};
+use star_client::{CasOutcome, StarClient, Version, WriteOptions};
+use star_core::session::random_number;
 
 pub(crate) use self::{
     access::{Access, Acl, Ownership, PublicAccessBlock},
-    buckets::{Bucket, Versioning},
-    current::SavedVersion,
-    delete::{Delete, Deleted, REMOVALS_MAX},
+    buckets::{Bucket, Buckets, Restriction, Versioning},
+    cluster::Cluster,
     history::{Change, History, removals::REMOVALS_KEPT_DAYS},
     listing::{Listed, Query, READ_ALL, VersionRow},
-    merge::{Newest, SavedObject, entries_of, is_changed_since},
+    merge::{Newest, SavedObject, SavedVersion, entries_of, is_changed_since},
     migrate::is_obsolete,
     names::{Name, Records},
     object::{EqualParts, Labels, Object, STORED_HEADERS, Tags},
+    objects::{Delete, Deleted, Found, REMOVALS_MAX},
     position::{Position, hash},
     quota::{Changes, Ledger},
-    read::Found,
     receipt::ReceiptHasher,
-    restrictions::Restriction,
     retention::{DefaultRetention, Mode, Retention},
     rollback::{OldVersion, Step},
     uploads::{Completed, Part, Upload, UploadState, is_upload_of},
     versions::{Entry, NULL_VERSION},
 };
-use self::{clock::ClusterClock, format::FormatTwo};
+use self::{
+    format::FormatTwo, history::Versions, listing::Listings, merge::Merger, objects::Objects, quota::Quotas,
+    rollback::Rollbacks, uploads::Uploads,
+};
 pub use self::{
     names::check_bucket_name,
     quota::{Quota, Usage},
@@ -87,25 +83,19 @@ impl Space {
     }
 }
 
-/// One thread's access to the cluster.
+/// One thread's state, which it lends to a type for each job. Each of those gets only the parts that it needs.
 #[derive(Debug)]
 pub(crate) struct Store {
-    pub(crate) client: StarClient,
+    pub(crate) cluster: Cluster,
     /// Decoded records. Each use checks the version.
-    buckets: RefCell<BTreeMap<String, Rc<Bucket>>>,
+    bucket_cache: RefCell<BTreeMap<String, Rc<Bucket>>>,
     /// Without it, writes neither obey quotas nor count.
     ledger: Option<Arc<Ledger>>,
-    clock: ClusterClock,
 }
 
 impl Store {
     pub(crate) fn new(client: StarClient) -> Self {
-        Self {
-            client: client.following_bucket_rules(),
-            buckets: RefCell::default(),
-            ledger: None,
-            clock: ClusterClock::default(),
-        }
+        Self { cluster: Cluster::new(client), bucket_cache: RefCell::default(), ledger: None }
     }
 
     /// Returns a store that enforces quotas. It must be used inside a `LocalSet`.
@@ -113,40 +103,36 @@ impl Store {
         Self { ledger: Some(ledger), ..self }
     }
 
-    /// Returns the cluster's time. This machine's clock may be wrong.
-    pub(crate) async fn time(&self) -> Result<ClusterTime> {
-        self.clock.read(&self.client).await
+    pub(crate) fn buckets(&self) -> Buckets<'_> {
+        Buckets { cluster: &self.cluster, cache: &self.bucket_cache }
     }
 
-    async fn read_record<T: DeserializeOwned>(&self, key: &str) -> Result<Option<(Version, T)>> {
-        self.client.get(key).await?.map(|found| Ok((found.version, decode(key, &found.value)?))).transpose()
+    pub(crate) fn quotas(&self) -> Quotas<'_> {
+        Quotas { cluster: &self.cluster, buckets: self.buckets(), ledger: self.ledger.as_ref() }
     }
 
-    /// Returns the new version, or `None` if the record does not have the `expected` one.
-    async fn write_record(
-        &self,
-        key: &str,
-        record: &impl Serialize,
-        expected: Version,
-        space: Space,
-    ) -> Result<Option<Version>> {
-        Ok(written(self.client.put(key, encode(record), space.record_options(), Condition::IfVersion(expected)).await?))
+    pub(crate) fn versions(&self) -> Versions<'_> {
+        Versions { cluster: &self.cluster, buckets: self.buckets(), quotas: self.quotas() }
     }
 
-    /// Returns an existing key with its version.
-    async fn key_with_version(&self, key: String) -> Result<Option<(String, Version)>> {
-        Ok(self.client.stat(&key).await?.map(|info| (key, info.version)))
+    pub(crate) fn objects(&self) -> Objects<'_> {
+        Objects { cluster: &self.cluster, buckets: self.buckets(), quotas: self.quotas(), versions: self.versions() }
     }
 
-    /// Deletes the keys that still have these versions.
-    async fn delete_versions(&self, keys: &[(String, Version)]) -> Result<()> {
-        let deletes = stream::iter(keys).map(|(key, version)| self.delete_version(key, *version));
-        deletes.buffer_unordered(WRITES_IN_FLIGHT).map_ok(drop).try_collect().await
+    pub(crate) fn listings(&self) -> Listings<'_> {
+        Listings { cluster: &self.cluster, versions: self.versions() }
     }
 
-    /// Returns whether the key had this version, and is deleted now.
-    async fn delete_version(&self, key: &str, version: Version) -> Result<bool> {
-        Ok(self.client.delete(key, Condition::IfVersion(version)).await?.and_then(written).is_some())
+    pub(crate) fn uploads(&self) -> Uploads<'_> {
+        Uploads { cluster: &self.cluster, buckets: self.buckets(), quotas: self.quotas() }
+    }
+
+    pub(crate) fn merger(&self) -> Merger<'_> {
+        Merger { cluster: &self.cluster, versions: self.versions() }
+    }
+
+    pub(crate) fn rollbacks(&self) -> Rollbacks<'_> {
+        Rollbacks { cluster: &self.cluster, quotas: self.quotas(), versions: self.versions() }
     }
 }
 

@@ -3,11 +3,8 @@
 use star_client::Attributes;
 use star_core::planted::is_planted;
 
-use super::{Bucket, Name, Object, Store, encode};
-use crate::{
-    error::Result,
-    http::{conditions::Preconditions, text::hex},
-};
+use super::{Name, Object, encode};
+use crate::http::{conditions::Preconditions, text::hex};
 
 /// The bytes of a receipt's prefix. It only decides whether a body is worth reading, so it can be short.
 const PREFIX_BYTES: usize = 4;
@@ -50,22 +47,6 @@ impl ReceiptHasher {
 
     pub(crate) fn finish(self) -> String {
         self.prefix + &hex(&self.hasher.finalize().as_bytes()[..HASH_BYTES])
-    }
-}
-
-impl Store {
-    /// Returns the key's object if it has this receipt, or one with this prefix.
-    pub(crate) async fn find_attempt(&self, bucket: &Bucket, name: &Name, receipt: &str) -> Result<Option<Object>> {
-        let found = if bucket.is_versioned() {
-            self.history(name).await?.find_attempt(receipt)
-        } else {
-            self.stat(name.as_str()).await?.filter(|object| object.has_receipt(receipt))
-        };
-        if found.is_some() {
-            // The attempt may still be in flight, and undoes itself if the bucket was deleted.
-            self.confirm_bucket(bucket).await?;
-        }
-        Ok(found)
     }
 }
 

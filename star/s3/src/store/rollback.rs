@@ -3,10 +3,10 @@
 use star_core::planted::is_planted;
 
 use super::{
-    Acl, Bucket, Change, Entry, History, Labels, NULL_VERSION, Name, Position, Store,
-    current::SavedVersion,
-    history::removals::{Removal, Removed},
+    Acl, Bucket, Change, Cluster, Entry, History, Labels, NULL_VERSION, Name, Position, Quotas, Versions,
+    history::removals::{Removal, Removed, read_removals},
     listing::PAGE_ENTRIES,
+    merge::SavedVersion,
 };
 use crate::{error::Result, http::conditions::Preconditions};
 
@@ -138,13 +138,20 @@ fn doubt_absence(
     }
 }
 
-impl Store {
+/// Returns keys to their state at an earlier time.
+pub(crate) struct Rollbacks<'a> {
+    pub(super) cluster: &'a Cluster,
+    pub(super) quotas: Quotas<'a>,
+    pub(super) versions: Versions<'a>,
+}
+
+impl Rollbacks<'_> {
     /// Decides what returns a key to its state at `time_ms`. It changes no version.
-    pub(crate) async fn plan_rollback(&self, bucket: &Bucket, name: &Name, time_ms: u64) -> Result<RollbackPlan> {
-        let history = self.history(name).await?;
+    pub(crate) async fn plan(&self, bucket: &Bucket, name: &Name, time_ms: u64) -> Result<RollbackPlan> {
+        let history = History::read(self.cluster, name).await?;
         let Neighbors { current, next, is_undated, is_misdated } = neighbors(&history, time_ms).await?;
         // Read last, because a removal is recorded before its entry disappears.
-        let (_, mut removals) = self.removals(name).await?;
+        let (_, mut removals) = read_removals(self.cluster, name).await?;
         if is_planted("rollback-ignores-removals") {
             removals.clear();
         }
@@ -178,7 +185,7 @@ impl Store {
 
     async fn plan_copy(&self, bucket: &Bucket, history: &History<'_>, old: &Entry) -> Result<Step> {
         let Some(content_id) = old.content_id() else { return Ok(Step::Lost(CONTENT_MISSING)) };
-        let Some(content) = self.stat(&history.name.content(content_id)).await? else {
+        let Some(content) = self.cluster.stat(&history.name.content(content_id)).await? else {
             return Ok(Step::Lost(CONTENT_MISSING));
         };
         let size = content.info.size;
@@ -203,13 +210,13 @@ impl Store {
         began_ms: u64,
     ) -> Result<()> {
         let _reservation = match old {
-            Some(old) => self.reserve_object(bucket, name, old.size).await?,
+            Some(old) => self.quotas.reserve_object(bucket, name, old.size).await?,
             None => None,
         };
         Box::pin(self.record_native_change(bucket, name, began_ms)).await?;
         match old {
-            Some(old) => Box::pin(self.add_copy(name, &old.content_id, old.labels.clone(), conditions)).await,
-            None => self.add_unique_marker(name).await,
+            Some(old) => Box::pin(self.versions.add_copy(name, &old.content_id, old.labels.clone(), conditions)).await,
+            None => self.versions.add_unique_marker(name).await,
         }
     }
 
@@ -223,6 +230,6 @@ impl Store {
             });
             Ok((Change { updated: dated.collect(), ..Change::default() }, ()))
         };
-        self.change_versions(bucket, name, record).await
+        self.versions.change(bucket, name, record).await
     }
 }

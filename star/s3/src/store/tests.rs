@@ -1,6 +1,7 @@
 //! Gateways that stop between two steps, against a real server.
 
 use star::StarCluster;
+use star_client::Condition;
 
 use super::{
     history::{
@@ -34,7 +35,7 @@ impl Fixture {
     pub(super) async fn new(layout: Layout) -> Self {
         let cluster = Rc::new(StarCluster::start_local(1).await.unwrap());
         let store = Store::new(cluster.connect().await.unwrap());
-        store.create_bucket("bucket", None, true, true).await.unwrap();
+        store.buckets().create("bucket", None, true, true).await.unwrap();
         Self { store, name: Name::new("bucket", "k").unwrap(), layout, cluster }
     }
 
@@ -47,10 +48,10 @@ impl Fixture {
     /// Replaces the key's head, entries and aliases by the record that `make` returns for its entries, the oldest first.
     pub(super) async fn replace_records(&self, make: impl FnOnce(Vec<Entry>) -> String) {
         let entries = self.entries(None).await.into_iter().rev().collect();
-        self.store.client.set(&self.name.history(), make(entries)).await.unwrap();
+        self.store.cluster.client.set(&self.name.history(), make(entries)).await.unwrap();
         for prefix in [self.name.index(""), self.name.alias("")] {
-            for found in self.store.scan_all(&prefix, "").await.unwrap() {
-                self.store.client.delete(&found.key, Condition::Always).await.unwrap();
+            for found in self.store.cluster.scan_all(&prefix, "").await.unwrap() {
+                self.store.cluster.client.delete(&found.key, Condition::Always).await.unwrap();
             }
         }
     }
@@ -69,17 +70,17 @@ impl Fixture {
     }
 
     pub(super) async fn bucket(&self) -> Rc<Bucket> {
-        self.store.bucket("bucket").await.unwrap()
+        self.store.buckets().get("bucket").await.unwrap()
     }
 
     /// Writes a version with the proposed id, and returns its id.
     pub(super) async fn put_as(&self, id: Option<&str>, text: &str) -> String {
-        let mut writer = self.store.client.writer(self.name.as_str(), WriteOptions::default());
+        let mut writer = self.store.cluster.client.writer(self.name.as_str(), WriteOptions::default());
         writer.append(text.as_bytes()).await.unwrap();
         let staged = writer.stage().await.unwrap();
         let mut object = Object::default();
         object.meta.version_id = id.map(str::to_owned);
-        self.store.put(&self.name, &staged, &mut object, Preconditions::default()).await.unwrap();
+        self.store.objects().put(&self.name, &staged, &mut object, Preconditions::default()).await.unwrap();
         self.apply_layout().await;
         object.meta.version_id.unwrap()
     }
@@ -90,7 +91,7 @@ impl Fixture {
 
     pub(super) async fn delete(&self, version_id: Option<&str>) -> Result<Deleted> {
         let delete = Delete { version_id, ..Delete::default() };
-        let deleted = self.store.delete(&*self.bucket().await, &self.name, delete).await?;
+        let deleted = self.store.objects().delete(&*self.bucket().await, &self.name, delete).await?;
         if version_id.is_none() {
             self.apply_layout().await;
         }
@@ -99,7 +100,7 @@ impl Fixture {
 
     /// Decides a change, and stops.
     async fn begin(&self, change: impl Fn(&History<'_>) -> Change) -> (Version, Box<Head>) {
-        let before = self.store.history(&self.name).await.unwrap();
+        let before = History::read(&self.store.cluster, &self.name).await.unwrap();
         before.commit(change(&before)).await.unwrap().unwrap()
     }
 
@@ -109,12 +110,12 @@ impl Fixture {
     }
 
     async fn complete(&self, revision: Version, head: Box<Head>) {
-        head.complete(&self.store, &self.name, revision).await.unwrap();
+        head.complete(&self.store.cluster, &self.name, revision).await.unwrap();
     }
 
     /// Returns the entries behind a marker, the newest first.
     pub(super) async fn entries(&self, marker: Option<&str>) -> Vec<Entry> {
-        let history = self.store.history(&self.name).await.unwrap();
+        let history = History::read(&self.store.cluster, &self.name).await.unwrap();
         let position = match marker {
             Some(id) => history.position_of_marker(id).await.unwrap(),
             None => Position::MAX,
@@ -128,17 +129,17 @@ impl Fixture {
 
     /// Writes the key as a native client of an earlier release could.
     pub(super) async fn write_natively(&self, value: &'static str) -> star_client::Version {
-        self.store.client.set_guard(self.name.bucket(), false).await.unwrap();
-        self.store.client.set(self.name.as_str(), value).await.unwrap()
+        self.store.cluster.client.set_guard(self.name.bucket(), false).await.unwrap();
+        self.store.cluster.client.set(self.name.as_str(), value).await.unwrap()
     }
 
     pub(super) async fn native(&self) -> Option<String> {
-        let found = self.store.client.get(self.name.as_str()).await.unwrap();
+        let found = self.store.cluster.client.get(self.name.as_str()).await.unwrap();
         found.map(|found| String::from_utf8(found.value.to_vec()).unwrap())
     }
 
     pub(super) async fn records(&self, kind: Records) -> Vec<String> {
-        let entries = self.store.scan_all(&kind.key("bucket", ""), "").await.unwrap();
+        let entries = self.store.cluster.scan_all(&kind.key("bucket", ""), "").await.unwrap();
         entries.into_iter().map(|entry| entry.key).collect()
     }
 }
@@ -156,11 +157,11 @@ async fn the_next_request_completes_a_change_and_frees_its_garbage() {
         for (current, contents) in [(Some("one"), 1), (None, 0)] {
             fixture.begin_undo().await;
             assert_ne!(fixture.native().await.as_deref(), current);
-            fixture.store.history(&fixture.name).await.unwrap();
+            History::read(&fixture.store.cluster, &fixture.name).await.unwrap();
             assert_eq!(fixture.native().await.as_deref(), current);
             assert_eq!(fixture.records(Records::Versions).await.len(), contents);
         }
-        assert_eq!(fixture.store.scan_all(&Records::root("bucket"), "").await.unwrap().len(), 1, "{layout:?}");
+        assert_eq!(fixture.store.cluster.scan_all(&Records::root("bucket"), "").await.unwrap().len(), 1, "{layout:?}");
     }
 }
 
@@ -171,7 +172,7 @@ async fn a_change_is_completed_after_its_fence_has_expired() {
         fixture.put("one").await;
         fixture.delete(None).await.unwrap();
         let ended = fence(&mut fixture.begin_undo().await.1).unwrap();
-        fixture.store.client.end_fence(fixture.name.as_str(), ended).await.unwrap();
+        fixture.store.cluster.client.end_fence(fixture.name.as_str(), ended).await.unwrap();
         assert_eq!(fixture.ids(None).await.len(), 1);
         assert_eq!(fixture.native().await.as_deref(), Some("one"));
     }
@@ -221,14 +222,15 @@ async fn a_delayed_delete_spares_a_version_that_a_restore_has_brought_back() {
         fixture.put("two").await;
         let saved = fixture.entries(None).await;
         let key = fixture.name.content(saved[0].content_id().unwrap());
-        let content = fixture.store.stat(&key).await.unwrap().unwrap();
+        let content = fixture.store.cluster.stat(&key).await.unwrap().unwrap();
         let (revision, record) = fixture.begin_undo().await;
         assert_eq!(fixture.ids(None).await.len(), 1);
 
-        fixture.store.client.put(&key, "two", content.options(), Condition::Always).await.unwrap();
+        fixture.store.cluster.client.put(&key, "two", content.options(), Condition::Always).await.unwrap();
         let bucket = fixture.bucket().await;
         let outcomes = fixture
             .store
+            .merger()
             .merge_versions(&bucket, &fixture.name, &saved, SavedObject::Version, false, MergeOptions::default())
             .await;
         let statuses: Vec<_> = outcomes.unwrap().0.iter().map(|outcome| outcome.status).collect();
@@ -245,14 +247,21 @@ async fn a_restore_publishes_the_newest_version_after_a_lost_write() {
     for layout in LAYOUTS {
         let fixture = Fixture::new(layout).await;
         fixture.put("one").await;
-        let outdated = fixture.store.stat(fixture.name.as_str()).await.unwrap().unwrap();
+        let outdated = fixture.store.cluster.stat(fixture.name.as_str()).await.unwrap().unwrap();
         fixture.put("two").await;
         let saved = fixture.entries(None).await;
-        fixture.store.client.put(fixture.name.as_str(), "one", outdated.options(), Condition::Always).await.unwrap();
+        fixture
+            .store
+            .cluster
+            .client
+            .put(fixture.name.as_str(), "one", outdated.options(), Condition::Always)
+            .await
+            .unwrap();
 
         let bucket = fixture.bucket().await;
         for status in [VersionStatus::Restored, VersionStatus::Unchanged] {
-            let merged = fixture.store.merge_versions(
+            let target = fixture.store.merger();
+            let merged = target.merge_versions(
                 &bucket,
                 &fixture.name,
                 &saved,
@@ -286,7 +295,7 @@ async fn foreign_ids_keep_their_order_through_deletes_and_a_move_to_records() {
     assert_eq!(fixture.ids(Some("d")).await, ["b", "e"]);
     fixture.delete(Some(&long)).await.unwrap();
     assert_eq!(fixture.ids(Some(&long)).await, ["b", "e"]);
-    let history = fixture.store.history(&fixture.name).await.unwrap();
+    let history = History::read(&fixture.store.cluster, &fixture.name).await.unwrap();
     assert_eq!(history.find(&long).await.unwrap(), None);
     assert_eq!(history.position_of_marker("unknown").await.unwrap_err().code, Code::InvalidArgument);
 }
@@ -307,7 +316,7 @@ async fn a_version_without_content_blocks_only_the_delete_that_would_make_it_cur
     for layout in LAYOUTS {
         let fixture = Fixture::new(layout).await;
         let lost = fixture.put("one").await;
-        fixture.store.client.delete_many(&fixture.records(Records::Versions).await).await.unwrap();
+        fixture.store.cluster.client.delete_many(&fixture.records(Records::Versions).await).await.unwrap();
         let newest = fixture.put("two").await;
         assert!(fixture.delete(Some(&newest)).await.unwrap_err().message.contains(&lost));
         assert_eq!(fixture.ids(None).await.len(), 2);
@@ -327,7 +336,7 @@ async fn deleting_old_versions_leaves_a_native_object_as_it_is() {
         let version = fixture.write_natively("native").await;
         let before = fixture.ids(None).await;
         fixture.delete(Some(&old)).await.unwrap();
-        assert_eq!(fixture.store.client.stat(fixture.name.as_str()).await.unwrap().unwrap().version, version);
+        assert_eq!(fixture.store.cluster.client.stat(fixture.name.as_str()).await.unwrap().unwrap().version, version);
         fixture.delete(Some(&before[1])).await.unwrap();
         assert_eq!(fixture.ids(None).await, before[..1]);
     }
@@ -338,9 +347,9 @@ async fn a_write_cancels_a_delete_of_its_bucket_that_has_begun() {
     let fixture = Fixture::new(Layout::Index).await;
     let key = Records::Bucket.key("bucket", "");
     let closing = encode(&*fixture.bucket().await).replace(r#""is_closing":false"#, r#""is_closing":true"#);
-    let version = fixture.store.client.set(&key, closing).await.unwrap();
+    let version = fixture.store.cluster.client.set(&key, closing).await.unwrap();
     fixture.put("one").await;
-    assert!(!fixture.store.delete_version(&key, version).await.unwrap());
+    assert!(!fixture.store.cluster.delete_version(&key, version).await.unwrap());
 }
 
 #[tokio::test]
@@ -352,19 +361,19 @@ async fn records_of_a_future_format_are_refused_and_left_unchanged() {
     let future = r#"{"format":3,"of":"another kind"}"#;
     let is_refused = |error: crate::S3Error| error.message.contains("format 3; upgrade this program");
     for key in [name.removals(), name.history()] {
-        let version = store.client.set(&key, future).await.unwrap();
+        let version = store.cluster.client.set(&key, future).await.unwrap();
         assert!(is_refused(fixture.delete(Some(&id)).await.unwrap_err()));
-        assert_eq!(store.client.stat(&key).await.unwrap().unwrap().version, version);
+        assert_eq!(store.cluster.client.stat(&key).await.unwrap().unwrap().version, version);
         assert_eq!(fixture.native().await.as_deref(), Some("one"));
     }
     assert!(is_refused(entries_of(Records::Histories, "", future.as_bytes()).unwrap_err()));
 
     let key = Records::Bucket.key("bucket", "");
-    let version = store.client.set(&key, future).await.unwrap();
-    assert!(is_refused(store.delete_bucket("bucket", true).await.unwrap_err()));
+    let version = store.cluster.client.set(&key, future).await.unwrap();
+    assert!(is_refused(store.buckets().delete("bucket", true, &store.quotas()).await.unwrap_err()));
     let saved = encode(&*bucket);
-    assert!(store.merge_bucket("bucket", saved.as_bytes(), MergeOptions::default()).await.is_err_and(is_refused));
-    assert_eq!(store.client.stat(&key).await.unwrap().unwrap().version, version);
+    assert!(store.buckets().merge("bucket", saved.as_bytes(), MergeOptions::default()).await.is_err_and(is_refused));
+    assert_eq!(store.cluster.client.stat(&key).await.unwrap().unwrap().version, version);
 }
 
 #[test]

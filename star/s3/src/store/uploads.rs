@@ -8,7 +8,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use star_client::{Condition, Expiry, ListEntry, Staged, Version, WriteOptions};
 
 use super::{
-    Backoff, Changes, Listed, Name, Object, Query, Records, Store, Usage, WRITES_IN_FLIGHT, encode,
+    Backoff, Buckets, Changes, Cluster, Listed, Name, Object, Query, Quotas, Records, Usage, WRITES_IN_FLIGHT, encode,
     listing::PAGE_ENTRIES, object::Meta, written,
 };
 use crate::{
@@ -123,51 +123,59 @@ pub(crate) fn is_upload_of(id: &str, key_id: Option<&str>) -> bool {
     id.get(..UNIQUE_DIGITS).is_some_and(|unique| id == upload_id(unique, key_id))
 }
 
-impl Store {
+/// Begins, lists and ends multipart uploads, and stores their parts.
+pub(crate) struct Uploads<'a> {
+    pub(super) cluster: &'a Cluster,
+    pub(super) buckets: Buckets<'a>,
+    pub(super) quotas: Quotas<'a>,
+}
+
+impl Uploads<'_> {
     /// Returns the new upload's id. Ids sort by time.
-    pub(crate) async fn create_upload(
+    pub(crate) async fn create(
         &self,
         name: &Name,
         object: Object,
         checksum: Option<Method>,
         key_id: Option<&str>,
     ) -> Result<String> {
-        let began_ms = self.time().await?.now_ms;
+        let began_ms = self.cluster.time().await?.now_ms;
         let id = upload_id(&format!("{began_ms:012x}{}", random_id()), key_id);
         let mut upload = Upload { id, began_ms, object, checksum, ..Upload::default() };
-        self.set_upload_state(name, &mut upload, UploadState::Open).await?;
+        self.set_state(name, &mut upload, UploadState::Open).await?;
         Ok(upload.id)
     }
 
     /// Returns an upload, also a completed one.
-    pub(crate) async fn upload(&self, name: &Name, id: &str) -> Result<Upload> {
+    pub(crate) async fn get(&self, name: &Name, id: &str) -> Result<Upload> {
         let is_id = id.len() == 44 && id.bytes().all(|byte| byte.is_ascii_hexdigit());
-        let found = if is_id { self.read_record(&name.upload(id)).await? } else { None };
+        let found = if is_id { self.cluster.read_record(&name.upload(id)).await? } else { None };
         found.map(|(version, upload)| Upload { version, ..upload }).ok_or_else(Upload::missing)
     }
 
-    pub(crate) async fn unfinished_upload(&self, name: &Name, id: &str) -> Result<Upload> {
-        Some(self.upload(name, id).await?)
+    pub(crate) async fn unfinished(&self, name: &Name, id: &str) -> Result<Upload> {
+        Some(self.get(name, id).await?)
             .filter(|upload| !matches!(upload.state, UploadState::Completed(_)))
             .ok_or_else(Upload::missing)
     }
 
     /// Returns `false` if the record has changed since it was read. A completion is recorded in any case, and deletes the parts.
-    pub(crate) async fn set_upload_state(&self, name: &Name, upload: &mut Upload, state: UploadState) -> Result<bool> {
+    pub(crate) async fn set_state(&self, name: &Name, upload: &mut Upload, state: UploadState) -> Result<bool> {
         let mut options = WriteOptions::default();
         let mut condition = Condition::IfVersion(upload.version);
         options.modified_ms = Some(upload.began_ms);
         options.expiry = Expiry::AtMs(upload.began_ms + LIFETIME_MS);
         let is_completed = matches!(state, UploadState::Completed(_));
         if is_completed {
-            options.expiry = Expiry::AtMs(self.time().await?.now_ms + RESULT_LIFETIME_MS);
+            options.expiry = Expiry::AtMs(self.cluster.time().await?.now_ms + RESULT_LIFETIME_MS);
             condition = Condition::Always;
             options = options.content_type(COMPLETED);
         }
         // A full cluster must not leave an upload in a state in which it cannot be aborted.
         options.uses_reserve = upload.version != Version(0) && !matches!(state, UploadState::Completing { .. });
         upload.state = state;
-        let version = written(self.client.put(&name.upload(&upload.id), encode(upload), options, condition).await?);
+        let version =
+            written(self.cluster.client.put(&name.upload(&upload.id), encode(upload), options, condition).await?);
         upload.version = version.unwrap_or(upload.version);
         if is_completed {
             self.delete_parts(name, &upload.id).await?;
@@ -175,19 +183,19 @@ impl Store {
         Ok(version.is_some())
     }
 
-    pub(crate) async fn abort_upload(&self, name: &Name, id: &str) -> Result<()> {
+    pub(crate) async fn abort(&self, name: &Name, id: &str) -> Result<()> {
         let mut backoff = Backoff::default();
         loop {
             backoff.wait().await?;
-            let upload = self.unfinished_upload(name, id).await?;
+            let upload = self.unfinished(name, id).await?;
             if let UploadState::Completing { since_ms } = upload.state {
                 ensure!(
-                    self.time().await?.now_ms > since_ms + COMPLETION_MS_MAX,
+                    self.cluster.time().await?.now_ms > since_ms + COMPLETION_MS_MAX,
                     OperationAborted,
                     "the upload is being completed"
                 );
             }
-            if self.delete_version(&name.upload(id), upload.version).await? {
+            if self.cluster.delete_version(&name.upload(id), upload.version).await? {
                 return self.delete_parts(name, id).await;
             }
         }
@@ -195,21 +203,21 @@ impl Store {
 
     async fn delete_parts(&self, name: &Name, upload_id: &str) -> Result<()> {
         let prefix = name.parts(upload_id);
-        let Some(bucket) = self.find_bucket(name.bucket()).await?.filter(|bucket| bucket.quota.is_some()) else {
-            return Ok(self.client.delete_prefix(&prefix).await.map(drop)?);
+        let Some(bucket) = self.buckets.find(name.bucket()).await?.filter(|bucket| bucket.quota.is_some()) else {
+            return Ok(self.cluster.client.delete_prefix(&prefix).await.map(drop)?);
         };
         let delete = async |entry: ListEntry| -> Result<()> {
             // Two requests may delete the same parts.
             if let Some(info) = entry.object
-                && self.delete_version(&entry.key, info.version).await?
+                && self.cluster.delete_version(&entry.key, info.version).await?
             {
-                self.count(&bucket, Changes::removal(Usage::part(info.size))).await;
+                self.quotas.count(&bucket, Changes::removal(Usage::part(info.size))).await;
             }
             Ok(())
         };
-        let deletes = stream::iter(self.scan_all(&prefix, "").await?).map(delete);
+        let deletes = stream::iter(self.cluster.scan_all(&prefix, "").await?).map(delete);
         deletes.buffer_unordered(WRITES_IN_FLIGHT).try_collect::<()>().await?;
-        Ok(self.client.delete_prefix(&prefix).await.map(drop)?)
+        Ok(self.cluster.client.delete_prefix(&prefix).await.map(drop)?)
     }
 
     /// Stores a part, and sets its size and time.
@@ -221,19 +229,19 @@ impl Store {
         part: &mut Object,
     ) -> Result<()> {
         part.info.size = staged.size();
-        part.info.modified_ms = Some(self.time().await?.now_ms);
+        part.info.modified_ms = Some(self.cluster.time().await?.now_ms);
         part.info.expires_ms = Some(upload.began_ms + LIFETIME_MS);
-        let key = self.client.colocated_key(format!("{}{number:05}", name.parts(&upload.id)), name.as_str())?;
-        let bucket = self.bucket(name.bucket()).await?;
+        let key = self.cluster.client.colocated_key(format!("{}{number:05}", name.parts(&upload.id)), name.as_str())?;
+        let bucket = self.buckets.get(name.bucket()).await?;
         let mut changes = Changes { added: Usage::part(staged.size()), removed: Usage::default() };
         if bucket.quota.is_some() {
-            changes.removed = Usage::part(self.client.stat(&key).await?.map_or(0, |old| old.size));
+            changes.removed = Usage::part(self.cluster.client.stat(&key).await?.map_or(0, |old| old.size));
         }
-        let reservation = self.reserve(&bucket, changes.added - changes.removed).await?;
+        let reservation = self.quotas.reserve(&bucket, changes.added - changes.removed).await?;
         staged.commit(&key, part.options(), Condition::Always).await?;
-        self.count(&bucket, changes).await;
+        self.quotas.count(&bucket, changes).await;
         drop(reservation);
-        let still_open = self.unfinished_upload(name, &upload.id).await;
+        let still_open = self.unfinished(name, &upload.id).await;
         if still_open.as_ref().is_err_and(|error| error.code == Code::NoSuchUpload) {
             self.delete_parts(name, &upload.id).await?;
         }
@@ -243,7 +251,7 @@ impl Store {
     /// Returns an upload's parts in ascending order.
     pub(crate) async fn parts(&self, name: &Name, upload: &Upload) -> Result<Vec<Part>> {
         let prefix = name.parts(&upload.id);
-        let entries = self.scan_all(&prefix, "").await?.into_iter();
+        let entries = self.cluster.scan_all(&prefix, "").await?.into_iter();
         let mut parts: Vec<_> = entries
             .filter_map(|entry| {
                 let number = entry.key[prefix.len()..].split('.').next()?.parse().ok()?;
@@ -257,16 +265,13 @@ impl Store {
     }
 
     /// Lists unfinished uploads with their ids and start times. With `after_id`, it begins inside the key `query.after`.
-    pub(crate) async fn list_uploads(
-        &self,
-        query: Query<'_>,
-        after_id: Option<&str>,
-    ) -> Result<Vec<Listed<(String, u64)>>> {
+    pub(crate) async fn list(&self, query: Query<'_>, after_id: Option<&str>) -> Result<Vec<Listed<(String, u64)>>> {
         let root = Records::Uploads.key(&query.bucket.name, "");
         let mut rows = Vec::<Listed<_>>::new();
         let mut after = Name::listed(&query.bucket.name, query.after).upload(after_id.unwrap_or("~"));
         loop {
-            let page = self.client.scan(&[&root, query.prefix].concat(), "", Some(&after), PAGE_ENTRIES).await?;
+            let page =
+                self.cluster.client.scan(&[&root, query.prefix].concat(), "", Some(&after), PAGE_ENTRIES).await?;
             for entry in page.entries {
                 after = entry.key;
                 let Some((key, id)) = after[root.len()..].rsplit_once('\0') else { continue };

@@ -5,12 +5,19 @@ use serde::{Deserialize, Serialize};
 use star_client::{Condition, Expiry, Version};
 use star_core::object::RunId;
 
-use super::{History, alias::Alias, change::Plan, inline::Inline, publish::crash_point};
+use super::{
+    History,
+    change::Plan,
+    has_revision,
+    inline::Inline,
+    publish::{crash_point, publish},
+};
 use crate::{
     error::{Result, is_replaced},
+    http::text::DAY_MS,
     store::{
-        Entry, FormatTwo, Name, Position, Space, Store, WRITES_IN_FLIGHT, decode, encode, listing::PAGE_ENTRIES,
-        object::is_default,
+        Cluster, Entry, FormatTwo, Name, Position, Space, WRITES_IN_FLIGHT, decode, encode, listing::PAGE_ENTRIES,
+        object::is_default, position::hash,
     },
 };
 
@@ -64,7 +71,7 @@ impl Head {
     }
 
     pub(super) async fn find(&self, history: &History<'_>, id: &str) -> Result<Option<Entry>> {
-        let History { store, name, .. } = *history;
+        let History { cluster, name, .. } = *history;
         let Some(newest) = &self.newest else { return Ok(None) };
         if newest.id == id || self.count == 1 {
             return Ok((newest.id == id).then(|| newest.clone()));
@@ -75,18 +82,18 @@ impl Head {
         let read = async |position: Option<Position>| -> Result<Option<Entry>> {
             // An entry above the newest belongs to a later change, which may not be published yet.
             let Some(position) = position.filter(|position| *position < newest.position) else { return Ok(None) };
-            let record = store.read_record::<IndexRecord>(&store.index_key(name, position)?).await?;
+            let record = cluster.read_record::<IndexRecord>(&index_key(cluster, name, position)?).await?;
             Ok(record.map(|(_, record)| record.entry).filter(|entry| entry.id == id))
         };
         match read(Position::of_id(id)).await? {
             Some(entry) => Ok(Some(entry)),
-            None => read(store.alias(name, id).await?).await,
+            None => read(read_alias(cluster, name, id).await?).await,
         }
     }
 
     /// Returns up to `limit` entries below a position, the newest first.
     pub(super) async fn below(&self, history: &History<'_>, position: Position, limit: usize) -> Result<Vec<Entry>> {
-        let History { store, name, .. } = *history;
+        let History { cluster, name, .. } = *history;
         let Some(newest) = &self.newest else { return Ok(Vec::new()) };
         if !self.inline.is_empty() {
             let lower = self.inline.entries().iter().rev().filter(|entry| entry.position < position);
@@ -99,12 +106,12 @@ impl Head {
         let mut has_more = self.count > 1;
         while has_more && entries.len() < limit {
             let count = (limit - entries.len()).min(PAGE_ENTRIES as usize) as u32;
-            let page = store.client.list(&prefix, Some(&after), count).await?;
+            let page = cluster.client.list(&prefix, Some(&after), count).await?;
             has_more = page.more;
             // The others belong to longer keys that contain the separator.
             let keys: Vec<_> =
                 page.keys.iter().map(String::as_str).filter(|key| !key[prefix.len()..].contains('\0')).collect();
-            for (key, found) in keys.iter().zip(store.client.get_many(&keys).await?) {
+            for (key, found) in keys.iter().zip(cluster.client.get_many(&keys).await?) {
                 entries.extend(
                     found.map(|found| decode::<IndexRecord>(key, &found.value)).transpose()?.map(|it| it.entry),
                 );
@@ -116,7 +123,7 @@ impl Head {
 
     /// Returns the head after a change, with its intent.
     pub(super) async fn after(before: &History<'_>, plan: &Plan) -> Result<Self> {
-        let History { store, name, .. } = *before;
+        let History { cluster, name, .. } = *before;
         let is_inline = !before.head.inline.is_empty();
         let inline = if is_inline { before.head.inline.after(plan) } else { Inline::default() };
         let written: Vec<_> = plan.added.iter().chain(&plan.updated).filter(|_| !is_inline).cloned().collect();
@@ -124,76 +131,81 @@ impl Head {
         let mut garbage = Vec::new();
         for entry in &plan.removed {
             let content = entry.content_id().map(|id| name.content(id));
-            for key in content.into_iter().chain([store.index_key(name, entry.position)?]) {
-                garbage.extend(store.key_with_version(key).await?);
+            for key in content.into_iter().chain([index_key(cluster, name, entry.position)?]) {
+                garbage.extend(cluster.key_with_version(key).await?);
             }
         }
         let mut retired = Vec::new();
         for entry in plan.deleted().filter(|entry| entry.has_foreign_id()) {
             if count == 0 || is_inline {
                 // No listing can continue in this key, or the head has the position.
-                garbage.extend(store.key_with_version(store.alias_key(name, &entry.id)?).await?);
+                garbage.extend(cluster.key_with_version(alias_key(cluster, name, &entry.id)?).await?);
             } else {
                 retired.push((entry.id.clone(), entry.position));
             }
         }
         let needs_fence = !written.is_empty() || !retired.is_empty() || plan.creates_object() || plan.moves_inline;
-        let fence = if needs_fence { Some(store.client.create_fence(name.as_str()).await?) } else { None };
+        let fence = if needs_fence { Some(cluster.client.create_fence(name.as_str()).await?) } else { None };
         let intent =
             Intent { expected: plan.expected, fence, written, retired, garbage, moves_inline: plan.moves_inline };
         Ok(Self { count, newest: plan.newest.clone(), intent: Some(intent), inline, ..Self::default() })
     }
 
     /// Carries out the intent. Returns whether it is known to be complete.
-    pub(in crate::store) async fn complete(mut self, store: &Store, name: &Name, revision: Version) -> Result<bool> {
+    pub(in crate::store) async fn complete(
+        mut self,
+        cluster: &Cluster,
+        name: &Name,
+        revision: Version,
+    ) -> Result<bool> {
         let Some(mut intent) = self.intent.take() else { return Ok(true) };
         let publish = async {
             match intent.expected {
-                Some(expected) => store.publish(name, self.newest.as_ref(), expected, intent.fence).await,
+                Some(expected) => publish(cluster, name, self.newest.as_ref(), expected, intent.fence).await,
                 None => Ok(true),
             }
         };
-        let is_done = match try_join(intent.write_records(store, name, &self.inline), publish).await {
+        let is_done = match try_join(intent.write_records(cluster, name, &self.inline), publish).await {
             Err(error) if error.is_no_space && intent.moves_inline => {
                 // The records that are written stay. Each is deleted with its entry, or replaced by the next move.
-                intent.end_fence(store, name).await?;
-                store.write_record(&name.history(), &self, revision, Space::Reserve).await?;
+                intent.end_fence(cluster, name).await?;
+                cluster.write_record(&name.history(), &self, revision, Space::Reserve).await?;
                 return Err(error);
             }
             results => results? == (true, true),
         };
         crash_point("applied");
-        if !is_done && !store.has_revision(name, revision).await? {
+        if !is_done && !has_revision(cluster, name, revision).await? {
             return Ok(false);
         }
-        intent.end_fence(store, name).await?;
+        intent.end_fence(cluster, name).await?;
         if is_done {
-            store.delete_versions(&intent.garbage).await?;
+            cluster.delete_versions(&intent.garbage).await?;
             if intent.moves_inline {
                 self.inline = Inline::default();
             }
         } else {
             // The new fence counts only if the intent is still in the record.
-            intent.fence = Some(store.client.create_fence(name.as_str()).await?);
+            intent.fence = Some(cluster.client.create_fence(name.as_str()).await?);
             self.intent = Some(intent);
         }
-        if is_done && self.newest.is_none() && store.client.stat(name.as_str()).await?.is_none() {
-            store.delete_version(&name.history(), revision).await?;
+        if is_done && self.newest.is_none() && cluster.client.stat(name.as_str()).await?.is_none() {
+            cluster.delete_version(&name.history(), revision).await?;
         } else {
-            store.write_record(&name.history(), &self, revision, Space::Reserve).await?;
+            cluster.write_record(&name.history(), &self, revision, Space::Reserve).await?;
         }
         Ok(is_done)
     }
 }
 
 impl Intent {
-    pub(super) async fn end_fence(&self, store: &Store, name: &Name) -> Result<()> {
+    pub(super) async fn end_fence(&self, cluster: &Cluster, name: &Name) -> Result<()> {
         let Some(fence) = self.fence else { return Ok(()) };
-        Ok(store.client.end_fence(name.as_str(), fence).await?)
+        Ok(cluster.client.end_fence(name.as_str(), fence).await?)
     }
 
     /// Returns `false` if the fence has ended.
-    async fn write_records(&self, store: &Store, name: &Name, inline: &Inline) -> Result<bool> {
+    async fn write_records(&self, cluster: &Cluster, name: &Name, inline: &Inline) -> Result<bool> {
         let (written, retired, space) = if self.moves_inline {
             // They may be more than the reserve holds, and no delete would be accepted afterwards.
             (inline.entries(), inline.retired(), Space::Ordinary)
@@ -203,20 +215,20 @@ impl Intent {
         let mut records = Vec::new();
         for entry in written {
             let record = IndexRecord { format: FormatTwo, entry: entry.clone() };
-            records.push((store.index_key(name, entry.position)?, encode(&record), Expiry::Never));
+            records.push((index_key(cluster, name, entry.position)?, encode(&record), Expiry::Never));
             if entry.has_foreign_id() {
-                records.push((store.alias_key(name, &entry.id)?, encode(&Alias::at(entry.position)), Expiry::Never));
+                records.push((alias_key(cluster, name, &entry.id)?, encode(&Alias::at(entry.position)), Expiry::Never));
             }
         }
         for (id, position) in retired {
-            let expiry = Alias::expiry_after_delete(store.time().await?.now_ms);
-            records.push((store.alias_key(name, id)?, encode(&Alias::at(*position)), expiry));
+            let expiry = Alias::expiry_after_delete(cluster.time().await?.now_ms);
+            records.push((alias_key(cluster, name, id)?, encode(&Alias::at(*position)), expiry));
         }
         let write = async |(key, value, expiry): (String, String, Expiry)| {
             let mut options = space.record_options();
             options.fence = self.fence;
             options.expiry = expiry;
-            store.client.put(&key, value, options, Condition::Always).await.map(drop)
+            cluster.client.put(&key, value, options, Condition::Always).await.map(drop)
         };
         match stream::iter(records).map(write).buffer_unordered(WRITES_IN_FLIGHT).try_collect::<()>().await {
             Err(error) if is_replaced(&error) => Ok(false),
@@ -225,9 +237,32 @@ impl Intent {
     }
 }
 
-impl Store {
-    /// A fence guards only keys of its own star.
-    pub(super) fn index_key(&self, name: &Name, position: Position) -> Result<String> {
-        Ok(self.client.colocated_key(name.index(&position.sort_key()), name.as_str())?)
+/// A fence guards only keys of its own star.
+pub(super) fn index_key(cluster: &Cluster, name: &Name, position: Position) -> Result<String> {
+    Ok(cluster.client.colocated_key(name.index(&position.sort_key()), name.as_str())?)
+}
+
+pub(in crate::store) fn alias_key(cluster: &Cluster, name: &Name, id: &str) -> Result<String> {
+    Ok(cluster.client.colocated_key(name.alias(&format!("{:032x}", hash(id))), name.as_str())?)
+}
+
+pub(super) async fn read_alias(cluster: &Cluster, name: &Name, id: &str) -> Result<Option<Position>> {
+    Ok(cluster.read_record::<Alias>(&alias_key(cluster, name, id)?).await?.map(|(_, alias)| alias.position))
+}
+
+/// The position of a foreign id. It outlives its version by a day, so that a listing can continue behind a deleted marker.
+#[derive(Debug, Serialize, Deserialize)]
+struct Alias {
+    format: FormatTwo,
+    position: Position,
+}
+
+impl Alias {
+    fn at(position: Position) -> Self {
+        Self { format: FormatTwo, position }
+    }
+
+    fn expiry_after_delete(now_ms: u64) -> Expiry {
+        Expiry::AtMs(now_ms + DAY_MS)
     }
 }

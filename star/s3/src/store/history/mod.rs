@@ -3,7 +3,6 @@
 //! A compare-and-set of the key's history record decides a change, and leaves an intent. Whoever finds the intent completes the change, and
 //! then removes the intent. So a gateway may stop at any step, and nobody waits for it.
 
-mod alias;
 mod change;
 pub(super) mod index;
 pub(super) mod inline;
@@ -14,10 +13,15 @@ use serde::{Deserialize, Serialize};
 use star_client::{Condition, Version};
 use star_core::planted::is_planted;
 
-pub(crate) use self::change::Change;
-use self::{change::Plan, index::Head};
+pub(super) use self::change::Added;
+pub(crate) use self::change::{Change, Versions};
+use self::{
+    change::Plan,
+    index::{Head, index_key, read_alias},
+    publish::{check_publishable, store_content},
+};
 use super::{
-    Backoff, Bucket, Entry, FormatTwo, NULL_VERSION, Name, Object, Position, Space, Store, decode,
+    Backoff, Cluster, Entry, FormatTwo, NULL_VERSION, Name, Object, Position, Space, decode,
     format::is_numbered,
     migrate,
     versions::{is_published, require_content, unless_marker},
@@ -29,7 +33,7 @@ use crate::error::{Code, Result, S3Error};
 /// Older versions are read on demand, so they are of that moment only if the history [is current](Self::is_current) afterwards.
 #[derive(Debug)]
 pub(crate) struct History<'a> {
-    store: &'a Store,
+    cluster: &'a Cluster,
     pub(super) name: &'a Name,
     /// The version of the record; 0 if there is none.
     revision: Version,
@@ -55,30 +59,34 @@ struct FirstSeen {
     object_version: Version,
 }
 
-impl Store {
-    pub(crate) async fn history<'a>(&'a self, name: &'a Name) -> Result<History<'a>> {
+pub(super) async fn has_revision(cluster: &Cluster, name: &Name, revision: Version) -> Result<bool> {
+    Ok(cluster.client.stat(&name.history()).await?.unwrap_or_default().version == revision)
+}
+
+impl<'a> History<'a> {
+    pub(crate) async fn read(cluster: &'a Cluster, name: &'a Name) -> Result<Self> {
         let key = name.history();
         let mut backoff = Backoff::default();
         loop {
             backoff.wait().await?;
-            let (revision, head) = match self.client.get(&key).await? {
+            let (revision, head) = match cluster.client.get(&key).await? {
                 Some(found) if is_numbered(&found.value) => (found.version, decode(&key, &found.value)?),
-                Some(old) => (old.version, Box::pin(migrate::read_list(self, name, old.version, &old.value)).await?),
+                Some(old) => (old.version, Box::pin(migrate::read_list(cluster, name, old.version, &old.value)).await?),
                 None => (Version(0), Head::of_new_key()),
             };
             if head.intent.is_some() && !is_planted("drop-intent") {
                 // The entries stay inline if their records do not fit.
-                if let Err(error) = Box::pin(head.complete(self, name, revision)).await
-                    && (!error.is_no_space || self.has_revision(name, revision).await?)
+                if let Err(error) = Box::pin(head.complete(cluster, name, revision)).await
+                    && (!error.is_no_space || has_revision(cluster, name, revision).await?)
                 {
                     return Err(error);
                 }
                 continue;
             }
             let head = Box::new(head);
-            let object = self.stat(name.as_str()).await?;
-            let time = self.time().await?;
-            let mut history = History { store: self, name, revision, head, object, unrecorded: None, time };
+            let object = cluster.stat(name.as_str()).await?;
+            let time = cluster.time().await?;
+            let mut history = Self { cluster, name, revision, head, object, unrecorded: None, time };
             history.unrecorded = history.find_unrecorded().await?;
             if history.is_current().await? {
                 return Ok(history);
@@ -86,31 +94,8 @@ impl Store {
         }
     }
 
-    pub(super) async fn has_revision(&self, name: &Name, revision: Version) -> Result<bool> {
-        Ok(self.client.stat(&name.history()).await?.unwrap_or_default().version == revision)
-    }
-
-    /// Like [`Self::history`], but first records a native delete, so that its marker keeps its time.
-    pub(crate) async fn dated_history<'a>(&'a self, bucket: &Bucket, name: &'a Name) -> Result<History<'a>> {
-        let history = self.history(name).await?;
-        if !history.has_native_delete() || is_planted("native-change-stays-young") {
-            return Ok(history);
-        }
-        let record = async |history: &History<'_>| {
-            let change = Change { records_unrecorded: history.has_native_delete(), ..Change::freeing_space() };
-            Ok((change, ()))
-        };
-        // A listing must work on a cluster that accepts no write.
-        if let Err(error) = Box::pin(self.change_versions(bucket, name, record)).await {
-            tracing::debug!(key = name.as_str(), %error, "cannot record a native delete");
-        }
-        self.history(name).await
-    }
-}
-
-impl History<'_> {
     pub(super) async fn is_current(&self) -> Result<bool> {
-        self.store.has_revision(self.name, self.revision).await
+        has_revision(self.cluster, self.name, self.revision).await
     }
 
     pub(crate) fn newest(&self) -> Option<&Entry> {
@@ -132,7 +117,7 @@ impl History<'_> {
 
     /// Returns whether the content with this id is stored.
     pub(super) async fn has_content(&self, id: &str) -> Result<bool> {
-        Ok(self.store.client.stat(&self.name.content(id)).await?.is_some())
+        Ok(self.cluster.client.stat(&self.name.content(id)).await?.is_some())
     }
 
     /// Returns a marker above all entries. Without an `id`, it gets one that names its position.
@@ -176,7 +161,7 @@ impl History<'_> {
     pub(super) async fn free_position(&self, mut wanted: Position) -> Result<Position> {
         loop {
             let is_taken = match self.head.inline.entries() {
-                [] => self.store.client.stat(&self.store.index_key(self.name, wanted)?).await?.is_some(),
+                [] => self.cluster.client.stat(&index_key(self.cluster, self.name, wanted)?).await?.is_some(),
                 inline => inline.binary_search_by_key(&wanted, |entry| entry.position).is_ok(),
             };
             if !is_taken {
@@ -231,8 +216,8 @@ impl History<'_> {
         if let Some((_, position)) = self.head.inline.retired().iter().find(|(retired, _)| retired == id) {
             return Ok(*position);
         }
-        if let Some(position) = self.store.alias(self.name, id).await? {
-            return Ok(Box::pin(migrate::position_of_deleted(self, self.store, id)).await?.unwrap_or(position));
+        if let Some(position) = read_alias(self.cluster, self.name, id).await? {
+            return Ok(Box::pin(migrate::position_of_deleted(self, self.cluster, id)).await?.unwrap_or(position));
         }
         // Without an alias, `null` was the key's only version.
         let is_last = id == NULL_VERSION && self.head.inline.is_empty() || self.head.count == 0;
@@ -256,13 +241,13 @@ impl History<'_> {
     pub(crate) async fn date_native_write(&mut self) -> Result<()> {
         let Some(object_version) = self.replacing_object() else { return Ok(()) };
         let key = self.name.first_seen();
-        let stored = self.store.read_record::<FirstSeen>(&key).await?;
+        let stored = self.cluster.read_record::<FirstSeen>(&key).await?;
         let expected = stored.as_ref().map_or(Version(0), |(version, _)| *version);
         let earlier = stored.map(|(_, seen)| seen).filter(|seen| self.still_holds(seen));
         let since_ms = earlier.as_ref().map_or(self.time.now_ms, |seen| seen.since_ms);
         let seen = FirstSeen { format: FormatTwo, since_ms, revision: self.revision, object_version };
         if earlier.as_ref() != Some(&seen) && !is_planted("native-change-stays-young") {
-            self.store.write_record(&key, &seen, expected, Space::Reserve).await?;
+            self.cluster.write_record(&key, &seen, expected, Space::Reserve).await?;
         }
         self.unrecorded.iter_mut().for_each(|entry| entry.added_ms = since_ms);
         Ok(())
@@ -273,14 +258,14 @@ impl History<'_> {
         if self.replacing_object().is_none() {
             return Ok(None);
         }
-        let stored = self.store.read_record::<FirstSeen>(&self.name.first_seen()).await?;
+        let stored = self.cluster.read_record::<FirstSeen>(&self.name.first_seen()).await?;
         Ok(stored.filter(|(_, seen)| self.still_holds(seen)).map(|(_, seen)| seen.since_ms))
     }
 
     async fn forget_first_seen(&self) -> Result<()> {
         let key = self.name.first_seen();
-        if self.store.client.stat(&key).await?.is_some() {
-            self.store.client.delete(&key, Condition::Always).await?;
+        if self.cluster.client.stat(&key).await?.is_some() {
+            self.cluster.client.delete(&key, Condition::Always).await?;
         }
         Ok(())
     }
@@ -292,16 +277,16 @@ impl History<'_> {
 
     /// Writes the history record with an intent. Returns `None` if the history is outdated.
     pub(super) async fn commit(&self, change: Change) -> Result<Option<(Version, Box<Head>)>> {
-        let Self { store, name, revision, .. } = *self;
+        let Self { cluster, name, revision, .. } = *self;
         let space = change.space;
         if revision == Version(0) && self.object.is_some() {
             // "Still absent" would not show that the object was recorded and deleted meanwhile.
-            return store.write_record(&name.history(), &Head::of_new_key(), revision, space).await.map(|_| None);
+            return cluster.write_record(&name.history(), &Head::of_new_key(), revision, space).await.map(|_| None);
         }
         let mut plan = self.plan(change).await?;
         if let Some(stored) = unless_marker(plan.newest.as_ref()).filter(|newest| !plan.added.contains(newest))
             && plan.expected.is_some()
-            && let Err(error) = store.check_publishable(name, stored).await
+            && let Err(error) = check_publishable(cluster, name, stored).await
         {
             return if self.is_current().await? { Err(error) } else { Ok(None) };
         }
@@ -309,8 +294,8 @@ impl History<'_> {
         let mut contents = plan.added.iter_mut().filter_map(|entry| entry.content.as_mut());
         if let Some((content, object)) = contents.find(|content| content.id.is_none()).zip(self.object.clone()) {
             object.check_size()?;
-            let Some(staged) = store.stage_copy(name, name.as_str(), &object).await? else { return Ok(None) };
-            content.id = Some(store.store_content(name, &staged, object, space).await?);
+            let Some(staged) = cluster.stage_copy(name, name.as_str(), &object).await? else { return Ok(None) };
+            content.id = Some(store_content(cluster, name, &staged, object, space).await?);
             copy.clone_from(&content.id);
             if let Some(newest) = plan.newest.as_mut().and_then(|newest| newest.content.as_mut()) {
                 newest.id = newest.id.take().or(copy.clone());
@@ -319,18 +304,18 @@ impl History<'_> {
         let written = self.write_intent(&plan, space).await;
         let is_unapplied = written.as_ref().map_or_else(S3Error::is_refusal, Option::is_none);
         if let Some(id) = copy.filter(|_| is_unapplied) {
-            store.client.delete_many(&[name.content(&id)]).await?;
+            cluster.client.delete_many(&[name.content(&id)]).await?;
         }
         written
     }
 
     async fn write_intent(&self, plan: &Plan, space: Space) -> Result<Option<(Version, Box<Head>)>> {
-        let Self { store, name, revision, .. } = *self;
+        let Self { cluster, name, revision, .. } = *self;
         if self.unrecorded.is_some() && (plan.expected.is_some() || plan.newest.is_none() || self.object.is_none()) {
             self.forget_first_seen().await?;
         }
         let head = Box::new(Head::after(self, plan).await?);
-        Ok(store.write_record(&name.history(), &head, revision, space).await?.map(|revision| (revision, head)))
+        Ok(cluster.write_record(&name.history(), &head, revision, space).await?.map(|revision| (revision, head)))
     }
 
     async fn plan(&self, change: Change) -> Result<Plan> {

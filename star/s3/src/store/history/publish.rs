@@ -7,12 +7,12 @@ use crate::{
     error::{Code, Result, is_replaced},
     http::text::random_id,
     store::{
-        Entry, Name, Object, Space, Store,
+        Cluster, Entry, Name, Object, Space,
         versions::{is_published, unless_marker},
     },
 };
 
-/// What [`Store::stage_content`] has found.
+/// What [`stage_content`] has found.
 enum Source {
     Staged(Box<Object>, Staged),
     /// It was replaced meanwhile.
@@ -21,87 +21,77 @@ enum Source {
     Lost,
 }
 
-impl Store {
-    /// Stores a version's content, and returns its id.
-    pub(in crate::store) async fn store_content(
-        &self,
-        name: &Name,
-        staged: &Staged,
-        mut object: Object,
-        space: Space,
-    ) -> Result<String> {
-        let key = self.client.colocated_key(name.content(&random_id()), name.as_str())?;
-        object.info.expires_ms = None;
-        staged.commit(&key, space.apply(object.options()), Condition::Always).await?;
-        crash_point("stored");
-        Ok(key[name.content("").len()..].to_owned())
-    }
+/// Stores a version's content, and returns its id.
+pub(in crate::store) async fn store_content(
+    cluster: &Cluster,
+    name: &Name,
+    staged: &Staged,
+    mut object: Object,
+    space: Space,
+) -> Result<String> {
+    let key = cluster.client.colocated_key(name.content(&random_id()), name.as_str())?;
+    object.info.expires_ms = None;
+    staged.commit(&key, space.apply(object.options()), Condition::Always).await?;
+    crash_point("stored");
+    Ok(key[name.content("").len()..].to_owned())
+}
 
-    /// Stages the bytes of `source`'s object for `name`. Returns `None` if it has changed.
-    pub(crate) async fn stage_copy(&self, name: &Name, source: &str, object: &Object) -> Result<Option<Staged>> {
-        match self.client.concatenate(name.as_str(), &[(source.to_owned(), object.info.version)]).await {
-            Err(error) if is_replaced(&error) => Ok(None),
-            staged => Ok(Some(staged?)),
-        }
+async fn stage_content(cluster: &Cluster, name: &Name, entry: &Entry) -> Result<Source> {
+    let Some(key) = entry.content_id().map(|id| name.content(id)) else { return Ok(Source::Lost) };
+    let Some(content) = cluster.stat(&key).await? else { return Ok(Source::Lost) };
+    match cluster.client.concatenate(name.as_str(), &[(key, content.info.version)]).await {
+        Err(error) if is_replaced(&error) => Ok(Source::Changed),
+        Err(error) if error.has_code(ErrorCode::Damaged) => Ok(Source::Lost),
+        staged => Ok(Source::Staged(Box::new(content), staged?)),
     }
+}
 
-    async fn stage_content(&self, name: &Name, entry: &Entry) -> Result<Source> {
-        let Some(key) = entry.content_id().map(|id| name.content(id)) else { return Ok(Source::Lost) };
-        let Some(content) = self.stat(&key).await? else { return Ok(Source::Lost) };
-        match self.client.concatenate(name.as_str(), &[(key, content.info.version)]).await {
-            Err(error) if is_replaced(&error) => Ok(Source::Changed),
-            Err(error) if error.has_code(ErrorCode::Damaged) => Ok(Source::Lost),
-            staged => Ok(Source::Staged(Box::new(content), staged?)),
-        }
+/// Fails if a stored version cannot become the key's object.
+pub(super) async fn check_publishable(cluster: &Cluster, name: &Name, entry: &Entry) -> Result<()> {
+    let id = &entry.id;
+    match stage_content(cluster, name, entry).await? {
+        Source::Lost => Err(Code::InternalError.because(format!(
+            "version {id} would be current, but its content is missing or damaged. Restore it, or delete that version first"
+        ))),
+        // Once a change is decided, the key cannot be read until its object is written.
+        Source::Staged(_, staged) => match staged.check_space(name.as_str()).await {
+            Err(error) if error.has_code(ErrorCode::NoSpace) => {
+                let text = format!("version {id} would be current, and its copy needs space. Delete older versions first: {error}");
+                Err(ClientError::Refused(Failure::new(ErrorCode::NoSpace, text)).into())
+            }
+            checked => Ok(checked?),
+        },
+        Source::Changed => Ok(()),
     }
+}
 
-    /// Fails if a stored version cannot become the key's object.
-    pub(super) async fn check_publishable(&self, name: &Name, entry: &Entry) -> Result<()> {
-        let id = &entry.id;
-        match self.stage_content(name, entry).await? {
-            Source::Lost => Err(Code::InternalError.because(format!(
-                "version {id} would be current, but its content is missing or damaged. Restore it, or delete that version first"
-            ))),
-            // Once a change is decided, the key cannot be read until its object is written.
-            Source::Staged(_, staged) => match staged.check_space(name.as_str()).await {
-                Err(error) if error.has_code(ErrorCode::NoSpace) => {
-                    let text = format!("version {id} would be current, and its copy needs space. Delete older versions first: {error}");
-                    Err(ClientError::Refused(Failure::new(ErrorCode::NoSpace, text)).into())
-                }
-                checked => Ok(checked?),
-            },
-            Source::Changed => Ok(()),
-        }
+/// Makes the key's object what `newest` says, if it still has the `expected` version. Returns `false` if that must be tried again.
+pub(super) async fn publish(
+    cluster: &Cluster,
+    name: &Name,
+    newest: Option<&Entry>,
+    expected: Version,
+    fence: Option<RunId>,
+) -> Result<bool> {
+    let object = cluster.stat(name.as_str()).await?;
+    let found = object.as_ref().map_or(Version(0), |object| object.info.version);
+    if found != expected || is_published(newest, object.as_ref()) {
+        return Ok(true);
     }
-
-    /// Makes the key's object what `newest` says, if it still has the `expected` version. Returns `false` if that must be tried again.
-    pub(super) async fn publish(
-        &self,
-        name: &Name,
-        newest: Option<&Entry>,
-        expected: Version,
-        fence: Option<RunId>,
-    ) -> Result<bool> {
-        let object = self.stat(name.as_str()).await?;
-        let found = object.as_ref().map_or(Version(0), |object| object.info.version);
-        if found != expected || is_published(newest, object.as_ref()) {
-            return Ok(true);
-        }
-        let Some(entry) = unless_marker(newest) else {
-            return self.delete_version(name.as_str(), expected).await.map(|_| true);
-        };
-        let (content, staged) = match self.stage_content(name, entry).await? {
-            Source::Staged(content, staged) => (*content, staged),
-            Source::Changed => return Ok(false),
-            // A later change has deleted it, or it is damaged. The key's object then stays, as an unrecorded version.
-            Source::Lost => return Ok(true),
-        };
-        let mut options = Space::Reserve.apply(entry.describe(content).options());
-        options.fence = fence.filter(|_| expected == Version(0));
-        match staged.commit(name.as_str(), options, Condition::IfVersion(expected)).await {
-            Err(error) if is_replaced(&error) => Ok(false),
-            outcome => Ok(outcome.map(|_| true)?),
-        }
+    let Some(entry) = unless_marker(newest) else {
+        return cluster.delete_version(name.as_str(), expected).await.map(|_| true);
+    };
+    let (content, staged) = match stage_content(cluster, name, entry).await? {
+        Source::Staged(content, staged) => (*content, staged),
+        Source::Changed => return Ok(false),
+        // A later change has deleted it, or it is damaged. The key's object then stays, as an unrecorded version.
+        Source::Lost => return Ok(true),
+    };
+    let mut options = Space::Reserve.apply(entry.describe(content).options());
+    options.fence = fence.filter(|_| expected == Version(0));
+    match staged.commit(name.as_str(), options, Condition::IfVersion(expected)).await {
+        Err(error) if is_replaced(&error) => Ok(false),
+        outcome => Ok(outcome.map(|_| true)?),
     }
 }
 

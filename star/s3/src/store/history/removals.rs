@@ -8,7 +8,7 @@ use crate::{
     error::{Result, S3Error},
     http::text::DAY_MS,
     store::{
-        Backoff, FormatTwo, NULL_VERSION, Name, Position, Records, Space, Store, encode, format::check_format,
+        Backoff, Cluster, FormatTwo, NULL_VERSION, Name, Position, Records, Space, encode, format::check_format,
         listing::PAGE_ENTRIES, object::is_default, written,
     },
 };
@@ -91,57 +91,54 @@ impl Pending {
     }
 }
 
-impl Store {
-    /// Returns the version of a key's record, and its removals. An unreadable record may have listed any.
-    pub(in crate::store) async fn removals(&self, name: &Name) -> Result<(Version, Vec<Removal>)> {
-        let key = name.removals();
-        let version = match self.client.get(&key).await.map_err(S3Error::from) {
-            Ok(None) => return Ok((Version(0), Vec::new())),
-            Ok(Some(found)) => match serde_json::from_slice::<RemovalsRecord>(&found.value) {
-                Ok(record) => return Ok((found.version, record.removals)),
-                Err(_) => check_format(&key, &found.value).map(|()| found.version)?,
-            },
-            Err(error) if error.is_damaged => self.client.stat(&key).await?.unwrap_or_default().version,
-            Err(error) => return Err(error),
-        };
-        let until_ms = self.time().await?.now_ms;
-        let any = Removal { kind: Removed::Several, position: Position::MAX, from_ms: 0, until_ms, is_null: false };
-        Ok((version, vec![any]))
-    }
+/// Returns the version of a key's record, and its removals. An unreadable record may have listed any.
+pub(in crate::store) async fn read_removals(cluster: &Cluster, name: &Name) -> Result<(Version, Vec<Removal>)> {
+    let key = name.removals();
+    let version = match cluster.client.get(&key).await.map_err(S3Error::from) {
+        Ok(None) => return Ok((Version(0), Vec::new())),
+        Ok(Some(found)) => match serde_json::from_slice::<RemovalsRecord>(&found.value) {
+            Ok(record) => return Ok((found.version, record.removals)),
+            Err(_) => check_format(&key, &found.value).map(|()| found.version)?,
+        },
+        Err(error) if error.is_damaged => cluster.client.stat(&key).await?.unwrap_or_default().version,
+        Err(error) => return Err(error),
+    };
+    let until_ms = cluster.time().await?.now_ms;
+    let any = Removal { kind: Removed::Several, position: Position::MAX, from_ms: 0, until_ms, is_null: false };
+    Ok((version, vec![any]))
+}
 
-    /// Records removals before they are decided. If the change then fails, its entries still exist, and readers prefer those.
-    pub(super) async fn record_removals(&self, name: &Name, pending: &Pending) -> Result<()> {
-        let key = name.removals();
-        let mut backoff = Backoff::default();
-        loop {
-            backoff.wait().await?;
-            let (version, listed) = self.removals(name).await?;
-            let record = RemovalsRecord { format: FormatTwo, removals: with_added(listed, &pending.removals) };
-            let mut options = Space::Reserve.record_options();
-            if pending.leaves_no_entry {
-                options.expiry = Expiry::AtMs(self.time().await?.now_ms + REMOVALS_KEPT_DAYS * DAY_MS);
-            }
-            if written(self.client.put(&key, encode(&record), options, Condition::IfVersion(version)).await?).is_some()
-            {
-                return Ok(());
-            }
+/// Records removals before they are decided. If the change then fails, its entries still exist, and readers prefer those.
+pub(super) async fn record_removals(cluster: &Cluster, name: &Name, pending: &Pending) -> Result<()> {
+    let key = name.removals();
+    let mut backoff = Backoff::default();
+    loop {
+        backoff.wait().await?;
+        let (version, listed) = read_removals(cluster, name).await?;
+        let record = RemovalsRecord { format: FormatTwo, removals: with_added(listed, &pending.removals) };
+        let mut options = Space::Reserve.record_options();
+        if pending.leaves_no_entry {
+            options.expiry = Expiry::AtMs(cluster.time().await?.now_ms + REMOVALS_KEPT_DAYS * DAY_MS);
+        }
+        if written(cluster.client.put(&key, encode(&record), options, Condition::IfVersion(version)).await?).is_some() {
+            return Ok(());
         }
     }
+}
 
-    /// Deletes the records of an empty bucket in pages, because each of its former keys may have one.
-    pub(in crate::store) async fn forget_removals(&self, bucket: &str) -> Result<()> {
-        let prefix = Records::Removals.key(bucket, "");
-        let mut after = None;
-        loop {
-            let mut page = self.client.list(&prefix, after.as_deref(), PAGE_ENTRIES).await?;
-            if !page.keys.is_empty() {
-                self.client.delete_many(&page.keys).await?;
-            }
-            if !page.more {
-                return Ok(());
-            }
-            after = page.keys.pop();
+/// Deletes the records of an empty bucket in pages, because each of its former keys may have one.
+pub(in crate::store) async fn forget_removals(cluster: &Cluster, bucket: &str) -> Result<()> {
+    let prefix = Records::Removals.key(bucket, "");
+    let mut after = None;
+    loop {
+        let mut page = cluster.client.list(&prefix, after.as_deref(), PAGE_ENTRIES).await?;
+        if !page.keys.is_empty() {
+            cluster.client.delete_many(&page.keys).await?;
         }
+        if !page.more {
+            return Ok(());
+        }
+        after = page.keys.pop();
     }
 }
 

@@ -112,7 +112,7 @@ impl Target {
     /// Creates the bucket, unless it exists.
     pub async fn create(&self) -> Result<()> {
         if !self.is_dry_run {
-            self.store.create_bucket(&self.name, None, false, true).await?;
+            self.store.buckets().create(&self.name, None, false, true).await?;
         }
         if self.recorded_setting(SOURCE).await? != Some(self.source.to_record()) {
             self.record_setting(SOURCE, self.source.to_record()).await?;
@@ -122,14 +122,14 @@ impl Target {
 
     /// Returns the names of the buckets that were last imported from the server at `address`.
     pub async fn imported_buckets(client: &StarClient, address: &str) -> Result<Vec<String>> {
-        let buckets = Store::new(client.clone()).buckets().await?;
+        let buckets = Store::new(client.clone()).buckets().all().await?;
         let is_from_there =
             |bucket: &&Rc<Bucket>| bucket.imported.get(SOURCE).is_some_and(|[it, _]| *it == fingerprint(address));
         Ok(buckets.iter().filter(is_from_there).map(|bucket| bucket.name.clone()).collect())
     }
 
     async fn bucket(&self) -> Result<Rc<Bucket>> {
-        match self.store.find_bucket(&self.name).await? {
+        match self.store.buckets().find(&self.name).await? {
             Some(bucket) => Ok(bucket),
             None if self.is_dry_run => Ok(Rc::new(Bucket::default().reopened(&self.name))),
             None => Err(Bucket::missing(&self.name).into()),
@@ -155,7 +155,7 @@ impl Target {
     pub async fn record_setting(&self, setting: &str, fingerprints: [u32; 2]) -> Result<()> {
         if !self.is_dry_run {
             let record = |bucket: &mut Bucket| _ = bucket.imported.insert(setting.to_owned(), fingerprints);
-            self.store.configure_bucket(&self.name, record).await?;
+            self.store.buckets().configure(&self.name, record).await?;
         }
         Ok(())
     }
@@ -164,8 +164,9 @@ impl Target {
     pub async fn keys(&self, prefix: &str, after: &str) -> Result<Vec<String>> {
         let bucket = self.bucket().await?;
         let query = Query::all(&bucket, prefix, after);
-        let mut keys: BTreeSet<_> = self.store.list_objects(query).await?.into_iter().map(|(key, _)| key).collect();
-        keys.extend(self.store.list_histories(query).await?.into_iter().map(|(key, _)| key));
+        let mut keys: BTreeSet<_> =
+            self.store.listings().list_objects(query).await?.into_iter().map(|(key, _)| key).collect();
+        keys.extend(self.store.listings().list_histories(query).await?.into_iter().map(|(key, _)| key));
         Ok(keys.into_iter().take(query.limit).collect())
     }
 
@@ -175,11 +176,11 @@ impl Target {
         let bucket = self.bucket().await?;
         let mut found = Vec::new();
         let count = if bucket.is_versioned() {
-            let mut history = self.store.history(&name).await?;
+            let mut history = History::read(&self.store.cluster, &name).await?;
             let has_ids = versions.iter().any(|version| version.id != NULL_VERSION);
             if has_ids && !self.is_dry_run && unrecorded_import(&history).is_some() {
                 Box::pin(self.record_import(&bucket, &name)).await?;
-                history = self.store.history(&name).await?;
+                history = History::read(&self.store.cluster, &name).await?;
             }
             for version in &versions {
                 let entry = history.find(&version.id).await?;
@@ -190,7 +191,7 @@ impl Target {
             }
             history.count()
         } else {
-            let entry = self.store.stat(name.as_str()).await?.as_ref().map(Entry::null);
+            let entry = self.store.cluster.stat(name.as_str()).await?.as_ref().map(Entry::null);
             found.extend(versions.iter().map(|version| (entry.clone().filter(|it| it.id == version.id), None)));
             u64::from(entry.is_some())
         };
@@ -207,7 +208,7 @@ impl Target {
             slots.push(Slot { version, state, name: name.clone(), position: Position::MIN, existing });
         }
         keep_place_of_null(&mut slots, &mut fixed);
-        let next = Cursor(assign_positions(&mut slots, &fixed, cursor.0, self.store.time().await?.now_ms));
+        let next = Cursor(assign_positions(&mut slots, &fixed, cursor.0, self.store.cluster.time().await?.now_ms));
         Ok(Comparison { slots, next, has_others })
     }
 
@@ -222,7 +223,7 @@ impl Target {
             }
             Ok((change, ()))
         };
-        Ok(self.store.change_versions(bucket, name, record).await?)
+        Ok(self.store.versions().change(bucket, name, record).await?)
     }
 
     fn judge(&self, existing: Option<&Entry>, version: &Version) -> State {
@@ -262,7 +263,7 @@ impl Target {
                     format!("the source has deleted or replaced it, but in Star {why}. It stays until that lock ends")
                 };
                 return entry
-                    .check_unlocked(false, self.store.clock.reached_ms())
+                    .check_unlocked(false, self.store.cluster.clock.reached_ms())
                     .map_err(|error| error.map_message(explain));
             }
         };
@@ -274,9 +275,9 @@ impl Target {
         let name = Name::listed(&self.name, key);
         let limit = PAGE_ENTRIES as usize;
         let mut entries = if self.bucket().await?.is_versioned() {
-            self.store.history(&name).await?.below(after.0, limit).await?
+            History::read(&self.store.cluster, &name).await?.below(after.0, limit).await?
         } else {
-            Vec::from_iter(self.store.stat(name.as_str()).await?.as_ref().map(Entry::null))
+            Vec::from_iter(self.store.cluster.stat(name.as_str()).await?.as_ref().map(Entry::null))
         };
         entries.retain(|entry| entry.position >= until.0);
         let next = entries.get(limit - 1).map(|last| Cursor(last.position));
@@ -286,7 +287,7 @@ impl Target {
 
     /// Begins to send the bytes of a version.
     pub fn upload(&self, slot: &Slot) -> Upload {
-        let mut writer = self.store.client.writer(slot.name.as_str(), WriteOptions::default());
+        let mut writer = self.store.cluster.client.writer(slot.name.as_str(), WriteOptions::default());
         writer.reserve(slot.version.size);
         Upload(writer)
     }
@@ -324,7 +325,11 @@ impl Target {
         }
         // The next run overwrites a content that an interrupted one has left, because the key depends only on the version.
         let identity = format!("{} {} {} {fingerprint}", version.id, version.modified_ms, version.etag);
-        let key = self.store.client.colocated_key(name.content(&format!("{:032x}", hash(&identity))), name.as_str())?;
+        let key = self
+            .store
+            .cluster
+            .client
+            .colocated_key(name.content(&format!("{:032x}", hash(&identity))), name.as_str())?;
         staged.commit(&key, object.options(), Condition::Always).await?;
         let entry = marker(slot).with_content(Some(key[name.content("").len()..].to_owned()), &object);
         Ok(Prepared { name: name.clone(), entry, staged: None })
@@ -340,11 +345,11 @@ impl Target {
             }
             (None, true) => {
                 let add = async |history: &History<'_>| Ok((self.addition(history, versions).await?, ()));
-                Box::pin(self.store.change_versions(&bucket, &first.name, add)).await?;
+                Box::pin(self.store.versions().change(&bucket, &first.name, add)).await?;
             }
             _ => return Err(changed_meanwhile().into()),
         }
-        Ok(self.store.confirm_bucket(&bucket).await?)
+        Ok(self.store.buckets().confirm(&bucket).await?)
     }
 
     async fn put_object(
@@ -353,7 +358,7 @@ impl Target {
         staged: &Staged,
         object: &Object,
     ) -> Result<()> {
-        let old = self.store.stat(name.as_str()).await?;
+        let old = self.store.cluster.stat(name.as_str()).await?;
         if let Some(old) = &old {
             self.check_replaceable(&Entry::null(old), &Version::of(entry))?;
         }
@@ -378,7 +383,7 @@ impl Target {
                 change.removed.push(old);
             }
             if let Some(id) = entry.content_id() {
-                self.store.client.stat(&name.content(id)).await?.ok_or_else(changed_meanwhile)?;
+                self.store.cluster.client.stat(&name.content(id)).await?.ok_or_else(changed_meanwhile)?;
             }
             let ceiling = change.added.last().map_or(Position::MAX, |newer| newer.position.just_below());
             let position = history.free_position(entry.position.min(ceiling)).await?;
@@ -401,7 +406,7 @@ impl Target {
             Some(origin) if origin.labels == fingerprint => return Ok(Refreshed::Unchanged),
             _ => {}
         }
-        let reached_ms = self.store.time().await?.reached_ms;
+        let reached_ms = self.store.cluster.time().await?.reached_ms;
         let change = |labels: &mut Labels| {
             if labels.origin != existing.labels.origin {
                 return Err(changed_meanwhile());
@@ -419,7 +424,7 @@ impl Target {
             change(&mut existing.labels.clone())?;
         } else {
             let bucket = self.bucket().await?;
-            Box::pin(self.store.change_labels(&bucket, &slot.name, Some(&slot.version.id), change)).await?;
+            Box::pin(self.store.objects().change_labels(&bucket, &slot.name, Some(&slot.version.id), change)).await?;
         }
         Ok(Refreshed::Updated)
     }
@@ -436,9 +441,9 @@ impl Target {
         if bucket.is_versioned() {
             return Ok(Box::pin(self.remove_entry(&bucket, &name, version)).await?);
         }
-        let Some(object) = self.store.stat(name.as_str()).await? else { return Ok(()) };
+        let Some(object) = self.store.cluster.stat(name.as_str()).await? else { return Ok(()) };
         self.check_unchanged(&Entry::null(&object), version)?;
-        if !self.is_dry_run && !self.store.delete_version(name.as_str(), object.info.version).await? {
+        if !self.is_dry_run && !self.store.cluster.delete_version(name.as_str(), object.info.version).await? {
             return Err(changed_meanwhile().into());
         }
         Ok(())
@@ -451,7 +456,7 @@ impl Target {
             let removed = Vec::from_iter(entry.filter(|_| !self.is_dry_run));
             Ok((Change { removed, space: Space::Reserve, ..Change::default() }, ()))
         };
-        self.store.change_versions(bucket, name, remove).await
+        self.store.versions().change(bucket, name, remove).await
     }
 
     fn check_unchanged(&self, entry: &Entry, version: &Version) -> error::Result<()> {
@@ -461,17 +466,17 @@ impl Target {
 
     async fn write_record(&self, record: Record) -> Result<()> {
         if !self.is_dry_run {
-            record.write(&self.store.client, Space::Ordinary).await?;
+            record.write(&self.store.cluster.client, Space::Ordinary).await?;
         }
         Ok(())
     }
 
     /// Returns whether an import has written to a bucket of this name, which was then deleted. Another may have its name now.
     pub async fn is_deleted(&self) -> Result<bool> {
-        let Some(found) = self.store.client.get(&Record::of_bucket(&self.name, "").key).await? else {
+        let Some(found) = self.store.cluster.client.get(&Record::of_bucket(&self.name, "").key).await? else {
             return Ok(false);
         };
-        Ok(found.value == DELETED.as_bytes() || self.store.find_bucket(&self.name).await?.is_none())
+        Ok(found.value == DELETED.as_bytes() || self.store.buckets().find(&self.name).await?.is_none())
     }
 
     async fn record_bucket(&self) -> Result<()> {
@@ -480,7 +485,7 @@ impl Target {
 
     /// Returns whether Star has had this version. If it is missing now, a client or a lifecycle rule has deleted it.
     pub async fn was_copied(&self, key: &str, version: &Version) -> Result<bool> {
-        Ok(Record::of_version(&self.name, key, version).exists(&self.store.client).await?)
+        Ok(Record::of_version(&self.name, key, version).exists(&self.store.cluster.client).await?)
     }
 
     /// Records that Star has a version.
@@ -493,7 +498,11 @@ impl Target {
 
     async fn forget_copied(&self, key: &str, version: &Version) -> Result<()> {
         if !self.is_dry_run {
-            self.store.client.delete(&Record::of_version(&self.name, key, version).key, Condition::Always).await?;
+            self.store
+                .cluster
+                .client
+                .delete(&Record::of_version(&self.name, key, version).key, Condition::Always)
+                .await?;
         }
         Ok(())
     }

@@ -28,7 +28,7 @@ async fn write_list(fixture: &mut Fixture, key: &str, has_intent: bool) {
     for id in ["c", "a", "b", "deleted"].into_iter().take(3 + usize::from(has_intent)) {
         fixture.put_as(Some(id), id).await;
     }
-    let expected = fixture.store.client.stat(fixture.name.as_str()).await.unwrap().unwrap().version;
+    let expected = fixture.store.cluster.client.stat(fixture.name.as_str()).await.unwrap().unwrap().version;
     let make = |mut entries: Vec<Entry>| {
         let deleted = entries.pop_if(|_| has_intent);
         let intent = deleted.map(|gone| json!({"expected": expected, "fence": null, "garbage": [gone.content_id()]}));
@@ -38,7 +38,7 @@ async fn write_list(fixture: &mut Fixture, key: &str, has_intent: bool) {
 }
 
 async fn stored_history(fixture: &Fixture) -> String {
-    let found = fixture.store.client.get(&fixture.name.history()).await.unwrap().unwrap();
+    let found = fixture.store.cluster.client.get(&fixture.name.history()).await.unwrap().unwrap();
     String::from_utf8(found.value.to_vec()).unwrap()
 }
 
@@ -60,14 +60,14 @@ async fn assert_versions(fixture: &Fixture, ids: &[&str]) {
     let Fixture { store, name, .. } = fixture;
     assert_eq!(fixture.ids(None).await, ids);
     assert_eq!(fixture.native().await.as_deref(), Some(ids[0]));
-    let history = store.history(name).await.unwrap();
+    let history = History::read(&store.cluster, name).await.unwrap();
     assert_eq!(history.count(), ids.len() as u64);
     for id in ids {
         let entry = history.find(id).await.unwrap().unwrap();
-        let content = store.client.get(&name.content(entry.content_id().unwrap())).await.unwrap().unwrap();
+        let content = store.cluster.client.get(&name.content(entry.content_id().unwrap())).await.unwrap().unwrap();
         assert_eq!(&content.value[..], id.as_bytes());
     }
-    assert_eq!(store.scan_all(&name.index(""), "").await.unwrap().len(), ids.len());
+    assert_eq!(store.cluster.scan_all(&name.index(""), "").await.unwrap().len(), ids.len());
     assert!(!stored_history(fixture).await.contains("inline"));
 }
 
@@ -129,7 +129,7 @@ async fn a_delete_from_a_list_may_be_delayed_at_every_step() {
             delete.await.unwrap();
         }
         assert_versions(&fixture, &["new", "a", "c"]).await;
-        assert_eq!(fixture.store.scan_all(&fixture.name.content(""), "").await.unwrap().len(), 3);
+        assert_eq!(fixture.store.cluster.scan_all(&fixture.name.content(""), "").await.unwrap().len(), 3);
         assert_eq!(fixture.ids(Some("b")).await, ["a", "c"]);
         if has_ended {
             break;
@@ -160,11 +160,11 @@ async fn the_intent_of_a_list_is_completed_also_after_its_fence_has_ended() {
     let mut fixture = Fixture::new(Layout::Index).await;
     write_list(&mut fixture, "k", false).await;
     let Fixture { store, name, .. } = &fixture;
-    let fence = store.client.create_fence(name.as_str()).await.unwrap();
-    store.client.end_fence(name.as_str(), fence).await.unwrap();
+    let fence = store.cluster.client.create_fence(name.as_str()).await.unwrap();
+    store.cluster.client.end_fence(name.as_str(), fence).await.unwrap();
     let intent = format!(r#"{{"expected":0,"fence":{},"garbage":[]}}"#, u128::from(fence));
     fixture.replace_records(|entries| list(entries, &intent)).await;
-    store.client.delete_many(&[name.as_str().to_owned()]).await.unwrap();
+    store.cluster.client.delete_many(&[name.as_str().to_owned()]).await.unwrap();
     assert_eq!(fixture.ids(None).await, ["b", "a", "c"]);
     assert_eq!(fixture.native().await.as_deref(), Some("b"));
 
@@ -190,8 +190,8 @@ async fn a_listing_continues_behind_an_id_that_was_deleted_from_a_list() {
     let mut fixture = Fixture::new(Layout::Index).await;
     write_list(&mut fixture, "k", false).await;
     let alias = json!({"format": 2, "position": Position::MAX, "older_id": "a"});
-    let key = fixture.store.alias_key(&fixture.name, "gone").unwrap();
-    fixture.store.client.set(&key, encode(&alias)).await.unwrap();
+    let key = alias_key(&fixture.store.cluster, &fixture.name, "gone").unwrap();
+    fixture.store.cluster.client.set(&key, encode(&alias)).await.unwrap();
     assert_eq!(fixture.ids(Some("gone")).await, ["a", "c"]);
     fixture.put("new").await;
     assert_eq!(fixture.ids(Some("gone")).await, ["a", "c"]);
