@@ -1,83 +1,115 @@
-//! The heartbeats of S3 gateways, and what a server's status says about them. `DESIGN/decisions/0073` has the reasons.
+//! A server's table of gateways, which a file preserves across restarts.
 
-mod registry;
 mod table;
 
-use std::time::Duration;
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
-use serde::{Deserialize, Serialize};
+use parking_lot::Mutex;
+pub use star_types::gateways::*;
+use tracing::warn;
 
-pub use self::registry::Registry;
-use crate::message::{from_postcard, to_postcard};
+use self::table::{GATEWAYS_MAX, Table};
+use crate::{durable_file, error::ErrorCode, message::ResponseBody, time::Clock};
 
-/// How often a gateway sends a heartbeat to each server.
-pub const HEARTBEAT_EVERY: Duration = Duration::from_secs(2);
-/// A gateway is missing if no server has had a heartbeat for this long.
-pub const MISSING_AFTER: Duration = Duration::from_secs(8);
-/// A server forgets a gateway that has sent no heartbeat for this long.
-pub const FORGET_AFTER: Duration = Duration::from_hours(24);
-
-const MESSAGE_BYTES_MAX: usize = 1024;
-
-/// What a gateway reports about itself.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Heartbeat {
-    /// Identifies it across restarts, by its host name and its bound address.
-    pub name: String,
-    /// Its URL.
-    pub address: String,
-    /// The value of `--listen`. A gateway with a new name replaces an absent one that has the same value.
-    pub listen: String,
-    /// Its process id.
-    pub pid: u32,
-    /// Its program's version.
-    pub version: String,
-    /// Whether it runs in the server's process, so that it cannot be missing after a restart.
-    pub is_in_server: bool,
-    /// When its certificate or an intermediate expires, in seconds since 1970.
-    pub certificate_expires_s: Option<u64>,
-    /// Why clients reject its certificate now, by the gateway's clock.
-    pub certificate_fault: Option<String>,
-    /// Why it fails requests, apart from its certificate.
-    pub fault: Option<String>,
+/// The gateways that a server knows. Its file is written when they change, and not for each heartbeat.
+#[derive(Debug)]
+pub struct Registry {
+    file: Option<PathBuf>,
+    state: Mutex<State>,
 }
 
-/// What a gateway sends to a server. It needs an admin key.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Message {
-    /// The gateway runs, and this is its state.
-    Heartbeat(Box<Heartbeat>),
-    /// The gateway with this name is stopping, or an operator has given it up.
-    Forget(String),
+#[derive(Debug)]
+struct State {
+    table: Table,
+    /// What the file has, or was last meant to have.
+    saved: Vec<Heartbeat>,
+    is_saving: bool,
 }
 
-impl Message {
-    /// Returns the header of a frame of kind `Gateway`.
-    pub fn encode(&self) -> Vec<u8> {
-        let mut header = Vec::new();
-        to_postcard(self, &mut header);
-        header
+impl Registry {
+    /// Reads the file. An unreadable one counts as empty, because running gateways report again within seconds.
+    pub fn load(file: Option<PathBuf>) -> Self {
+        let saved = file.as_deref().map_or_default(read_or_set_aside);
+        let table = Table::load(saved.clone(), Clock.now());
+        Self { file, state: Mutex::new(State { table, saved, is_saving: false }) }
     }
 
-    pub(crate) fn decode(header: &[u8]) -> Result<Self, String> {
-        if header.len() > MESSAGE_BYTES_MAX {
-            return Err(format!("a gateway's message may have at most {MESSAGE_BYTES_MAX} bytes"));
+    pub(crate) fn handle(self: &Arc<Self>, message: Message) -> ResponseBody {
+        let mut state = self.state.lock();
+        match message {
+            Message::Heartbeat(heartbeat) => {
+                if !state.table.record(*heartbeat, Clock.now()) {
+                    let text = format!("this server has reached its limit of {GATEWAYS_MAX} listed gateways");
+                    return ResponseBody::error(ErrorCode::Overloaded, text);
+                }
+            }
+            Message::Forget(name) => state.table.forget(&name),
         }
-        from_postcard(header)
+        self.update(&mut state);
+        ResponseBody::Done
+    }
+
+    pub(crate) fn entries(self: &Arc<Self>) -> Vec<Entry> {
+        let mut state = self.state.lock();
+        self.update(&mut state);
+        state.table.entries(Clock.now())
+    }
+
+    /// Prunes the table. Another thread writes the file, so that a slow disk delays no request.
+    fn update(self: &Arc<Self>, state: &mut State) {
+        state.table.prune(Clock.now());
+        if let Some(path) = self.file.as_ref().filter(|_| !state.is_saving && !state.table.expected().eq(&state.saved))
+        {
+            state.is_saving = true;
+            let path = path.clone();
+            let registry = Arc::clone(self);
+            tokio::task::spawn_blocking(move || registry.save(&path));
+        }
+    }
+
+    fn save(&self, path: &Path) {
+        while let Some(heartbeats) = self.take_unsaved() {
+            if let Err(error) = write(path, &heartbeats) {
+                warn!(path = %path.display(), %error, "cannot save the list of gateways");
+            }
+        }
+    }
+
+    fn take_unsaved(&self) -> Option<Vec<Heartbeat>> {
+        let mut state = self.state.lock();
+        let expected: Vec<_> = state.table.expected().cloned().collect();
+        state.is_saving = expected != state.saved;
+        state.saved.clone_from(&expected);
+        state.is_saving.then_some(expected)
     }
 }
 
-/// What one server knows about a gateway.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Entry {
-    /// The latest heartbeat.
-    pub heartbeat: Heartbeat,
-    /// The time since then, by the server's monotonic clock.
-    pub silent_ms: u64,
-    /// Whether the entry comes from the server's file. `silent_ms` then counts from the server's start.
-    pub is_loaded: bool,
+/// Renames a file that cannot be read, because the next change of the list would overwrite it.
+fn read_or_set_aside(path: &Path) -> Vec<Heartbeat> {
+    read(path).unwrap_or_else(|error| {
+        if error.kind() != io::ErrorKind::NotFound {
+            warn!(path = %path.display(), %error, "cannot read the list of gateways, so one that is down may not be reported");
+            let aside = path.with_extension("gateways-unreadable");
+            match fs::rename(path, &aside) {
+                Ok(()) => warn!(path = %aside.display(), "kept the unreadable list of gateways under this name"),
+                Err(error) => warn!(%error, "cannot rename the unreadable list of gateways, so it may be overwritten"),
+            }
+        }
+        Vec::new()
+    })
+}
+
+fn read(path: &Path) -> io::Result<Vec<Heartbeat>> {
+    Ok(serde_json::from_slice(&fs::read(path)?)?)
+}
+
+fn write(path: &Path, heartbeats: &[Heartbeat]) -> io::Result<()> {
+    path.parent().into_iter().try_for_each(fs::create_dir_all)?;
+    durable_file::replace(path, &path.with_extension("gateways-new"), &serde_json::to_vec(heartbeats)?)
 }
 
 #[cfg(test)]
@@ -85,13 +117,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_message_is_bounded() {
-        let heartbeat = Heartbeat { name: "a:1".to_owned(), fault: Some("no key".to_owned()), ..Heartbeat::default() };
-        for message in [Message::Forget("a:1".to_owned()), Message::Heartbeat(Box::new(heartbeat))] {
-            assert_eq!(Message::decode(&message.encode()), Ok(message));
-        }
-        for invalid in [vec![], vec![3], Message::Forget("a".repeat(MESSAGE_BYTES_MAX)).encode()] {
-            assert!(Message::decode(&invalid).is_err());
-        }
+    fn only_an_unreadable_file_is_set_aside() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("a.gateways");
+        let aside = directory.path().join("a.gateways-unreadable");
+        assert_eq!(read_or_set_aside(&path).len(), 0);
+        write(&path, &[Heartbeat::default()]).unwrap();
+        assert_eq!(read_or_set_aside(&path), [Heartbeat::default()]);
+        assert!(path.exists() && !aside.exists());
+
+        fs::write(&path, "[{").unwrap();
+        assert_eq!(read_or_set_aside(&path).len(), 0);
+        assert!(!path.exists());
+        assert_eq!(fs::read_to_string(&aside).unwrap(), "[{");
     }
 }

@@ -13,6 +13,7 @@
 use std::ops::Range;
 
 use bytes::{Buf, Bytes, BytesMut};
+pub use star_types::message::HEADER_BYTES_MAX;
 
 use super::{CLIENT_PROTOCOL, Mismatch, PEER_PROTOCOL, ResponseBody, Wire, from_postcard, to_postcard};
 use crate::{admission::KEY_BYTES_LIMIT, store::Encoding};
@@ -31,9 +32,6 @@ pub const ONE_WAY_ID: u64 = u64::MAX;
 
 /// The length in front of a JSON message.
 pub const JSON_LENGTH_BYTES: usize = 8;
-
-/// The longest header: a list of a thousand keys of the greatest length fits.
-pub const HEADER_BYTES_MAX: usize = 2 << 20;
 
 /// What a compact frame carries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

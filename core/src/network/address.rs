@@ -12,11 +12,6 @@ pub fn address(text: &str) -> Result<String, String> {
     }
 }
 
-/// Returns whether `host:port` has a name instead of an IP address, so that DNS decides which server it leads to.
-pub fn is_name(addr: &str) -> bool {
-    addr.parse::<std::net::SocketAddr>().is_err()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -57,7 +57,7 @@ impl From<io::Error> for DialError {
     fn from(error: io::Error) -> Self {
         let cause = error.get_ref().and_then(|cause| cause.downcast_ref::<rustls::Error>());
         Self::Unreachable(
-            Cause::of(&error),
+            super::error::cause_of(&error),
             match cause.map(tls::refusal_of) {
                 Some(Refusal::ExpiredCertificate) => {
                     format!("TLS failed: a certificate has expired, or a clock is wrong ({error})")

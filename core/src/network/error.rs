@@ -3,71 +3,19 @@
 use std::io;
 
 use crate::{
+    error::Cause,
     message::frame::FrameError,
     security::{Refusal, tls},
 };
 
-/// The kind of reason for which a server cannot be used.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Cause {
-    /// None of the others.
-    #[default]
-    Other,
-    /// Nothing listens at the address.
-    ConnectionRefused,
-    /// The connection or its handshake took too long.
-    TimedOut,
-    /// No DNS server has responded.
-    DnsTimedOut,
-    /// The server runs, but TLS has failed, or the key is refused.
-    Keys,
-    /// The server runs, but a certificate has expired.
-    CertificateExpired,
-    /// The server has a lower protocol number.
-    OlderRelease,
-    /// The server has a higher protocol number.
-    NewerRelease,
-    /// The server waits until no other has a different protocol number.
-    AwaitsUpgrade,
-}
-
-impl Cause {
-    /// Returns the cause of an error of a socket or of TLS.
-    pub(super) fn of(error: &io::Error) -> Self {
-        match error.get_ref().and_then(|cause| cause.downcast_ref::<rustls::Error>()).map(tls::refusal_of) {
-            Some(Refusal::ExpiredCertificate) => Self::CertificateExpired,
-            Some(_) => Self::Keys,
-            None if error.kind() == io::ErrorKind::ConnectionRefused => Self::ConnectionRefused,
-            None if error.kind() == io::ErrorKind::TimedOut => Self::TimedOut,
-            None => Self::Other,
-        }
-    }
-
-    /// Returns whether the server runs, and keys or certificates are the obstacle.
-    pub fn is_about_keys(self) -> bool {
-        matches!(self, Self::Keys | Self::CertificateExpired)
-    }
-
-    /// Returns whether the server runs, and an unfinished upgrade is the obstacle.
-    pub fn is_about_upgrade(self) -> bool {
-        matches!(self, Self::OlderRelease | Self::NewerRelease | Self::AwaitsUpgrade)
-    }
-
-    /// Returns whether the server runs, and only an operator can make it usable.
-    pub fn is_refusal(self) -> bool {
-        self.is_about_keys() || matches!(self, Self::OlderRelease | Self::NewerRelease)
-    }
-
-    /// Returns what a client's user should do, if this cause tells more than that the server is unreachable.
-    pub fn advice(self) -> Option<&'static str> {
-        match self {
-            Self::Keys | Self::CertificateExpired => {
-                Some("Check that the key file or key folder is the cluster's current one")
-            }
-            Self::OlderRelease => Some("Upgrade the servers, or use a client of their release"),
-            Self::NewerRelease => Some("Upgrade this client"),
-            _ => None,
-        }
+/// Returns the cause of an error of a socket or of TLS.
+pub(super) fn cause_of(error: &io::Error) -> Cause {
+    match error.get_ref().and_then(|cause| cause.downcast_ref::<rustls::Error>()).map(tls::refusal_of) {
+        Some(Refusal::ExpiredCertificate) => Cause::CertificateExpired,
+        Some(_) => Cause::Keys,
+        None if error.kind() == io::ErrorKind::ConnectionRefused => Cause::ConnectionRefused,
+        None if error.kind() == io::ErrorKind::TimedOut => Cause::TimedOut,
+        None => Cause::Other,
     }
 }
 

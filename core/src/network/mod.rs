@@ -12,10 +12,11 @@ mod resolve;
 mod stream;
 mod stub;
 
-pub use address::{address, is_name};
+pub use address::address;
 pub use client::{ClientOptions, TcpClient};
 pub use connection::Call;
 pub use dial::{DialError, dial};
-pub use error::{Cause, NetworkError};
+pub use error::NetworkError;
+pub use star_types::{error::Cause, status::is_name};
 pub use stream::{DetachedStream, Stream, StreamReader, StreamWriter};
 pub use stub::ConnectionStub;

@@ -3,13 +3,15 @@
 use serde::{Deserialize, Serialize};
 
 use super::{KeyError, Rights, Secret, cluster_secret::random};
-use crate::{admission::KEY_BYTES_LIMIT, hex::hex, time::Clock};
+use crate::{
+    admission::{KEY_BYTES_LIMIT, PREFIXES_MAX},
+    hex::hex,
+    time::Clock,
+};
 
 const ID_BYTES_MAX: usize = 128;
 const SECRET_BYTES_MAX: usize = 1024;
 const NAME_BYTES_MAX: usize = 64;
-/// Every request is compared with all prefixes of its key.
-pub(crate) const PREFIXES_MAX: usize = 64;
 
 /// One client key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -36,15 +36,14 @@ pub(crate) mod session;
 mod socket_owner;
 #[cfg(feature = "server")]
 mod state;
-mod status;
 pub(crate) mod tls;
 #[cfg(feature = "server")]
 mod trust;
 #[cfg(feature = "server")]
 mod validity;
 
-#[cfg(feature = "server")]
-pub(crate) use self::key_record::PREFIXES_MAX;
+pub use star_types::security::{AnonymousClient, Refusal, SecurityStatus};
+
 #[cfg(feature = "server")]
 pub use self::key_use::{KEY_USE_DOCUMENT, LastUses, RECORD_USE_EVERY, UseRecorder};
 #[cfg(feature = "server")]
@@ -69,7 +68,6 @@ pub use self::{
     pattern::Pattern,
     rights::Rights,
     session::Session,
-    status::{AnonymousClient, Refusal, SecurityStatus},
     tls::Purpose,
 };
 

@@ -11,7 +11,7 @@ use serde::{
 ///
 /// ```
 /// #[derive(serde::Deserialize)]
-/// struct Pair(#[serde(deserialize_with = "star_core::bounded::list::<_, _, 2>")] Vec<u8>);
+/// struct Pair(#[serde(deserialize_with = "star_types::bounded::list::<_, _, 2>")] Vec<u8>);
 /// assert!(serde_json::from_str::<Pair>("[1, 2]").is_ok() && serde_json::from_str::<Pair>("[1, 2, 3]").is_err());
 /// ```
 pub fn list<'de, D: Deserializer<'de>, T: Deserialize<'de>, const MAX: usize>(input: D) -> Result<Vec<T>, D::Error> {

@@ -11,6 +11,9 @@ use crate::{
     object::{is_internal, is_system},
 };
 
+/// The most prefixes of a client key. Every request is compared with all prefixes of its key.
+pub const PREFIXES_MAX: usize = 64;
+
 /// The most that `[limits] key_bytes_max` may be.
 pub const KEY_BYTES_LIMIT: usize = 64 << 10;
 
@@ -63,8 +66,9 @@ pub fn refuse_value(value_bytes: usize, value_bytes_max: usize) -> Option<Respon
     (value_bytes > value_bytes_max).then(|| ResponseBody::Error(value_too_large(value_bytes, value_bytes_max)))
 }
 
+/// Returns the refusal of a value that exceeds `bytes_max`.
 #[cold]
-pub(crate) fn value_too_large(bytes: usize, bytes_max: usize) -> Failure {
+pub fn value_too_large(bytes: usize, bytes_max: usize) -> Failure {
     let text = format!("the value has {bytes} bytes; the limit is {bytes_max} ([limits] value_bytes_max)");
     Failure::new(ErrorCode::TooLarge, text)
 }
@@ -127,8 +131,7 @@ pub fn refuse_parts(parts: usize) -> Option<ResponseBody> {
 }
 
 /// Refuses the header of a compact `GetMany` or `SetMany` that declares more than [`PARTS_MAX`] keys, before they are decoded.
-#[cfg(feature = "server")]
-pub(crate) fn refuse_declared_parts(header: &[u8]) -> Option<ResponseBody> {
+pub fn refuse_declared_parts(header: &[u8]) -> Option<ResponseBody> {
     const GET_MANY: u8 = 4;
     const SET_MANY: u8 = 5;
     let [GET_MANY | SET_MANY, rest @ ..] = header else { return None };

@@ -79,7 +79,6 @@ pub struct ServerStatus {
     #[serde(skip_serializing_if = "is_default")]
     pub memory: MemoryUsage,
     /// What it knows of each S3 gateway; `None` if it does not track them.
-    #[cfg(feature = "server")]
     #[serde(skip_serializing_if = "is_default")]
     pub gateways: Option<Vec<crate::gateways::Entry>>,
 }
@@ -328,7 +327,7 @@ impl ServerStatus {
     /// Returns whether this status has come from `addr` although that is the DNS name of another server.
     pub fn is_misdirected(&self, addr: &str) -> bool {
         let owners = || self.cluster.iter().flat_map(ClusterState::present).filter(|record| record.addr == addr);
-        crate::network::is_name(addr) && owners().next().is_some() && owners().all(|record| record.name != self.name)
+        is_name(addr) && owners().next().is_some() && owners().all(|record| record.name != self.name)
     }
 
     /// Returns for how long its oldest uncommitted write has waited, in milliseconds.
@@ -415,6 +414,11 @@ pub fn list(items: impl IntoIterator<Item = impl fmt::Display>) -> String {
         [first @ .., last] if !first.is_empty() => format!("{} and {last}", first.join(", ")),
         _ => items.concat(),
     }
+}
+
+/// Returns whether `host:port` has a name instead of an IP address, so that DNS decides which server it leads to.
+pub fn is_name(addr: &str) -> bool {
+    addr.parse::<SocketAddr>().is_err()
 }
 
 #[cfg(test)]

@@ -212,7 +212,7 @@ impl Wire for Request {
 /// Reads the header of a plain [`RequestBody::Set`] of a typed client, which is what servers read most: in a third of the time. `None`
 /// says nothing.
 #[inline]
-pub(crate) fn decode_set(header: &[u8]) -> Option<RequestBody> {
+pub fn decode_set(header: &[u8]) -> Option<RequestBody> {
     let (&SET, rest) = header.split_first()? else { return None };
     let mut rest = rest;
     let key_bytes = number(&mut rest)?;

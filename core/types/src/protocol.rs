@@ -1,6 +1,6 @@
 //! The shape of every replication protocol here: pure code that turns one input into effects.
 //!
-//! A protocol has no clock, socket, task, thread or random source. The [`crate::server::Server`] drives it with real
+//! A protocol has no clock, socket, task, thread or random source. `star_core::server::Server` drives it with real
 //! connections, the simulator with made-up ones; both see the same code.
 
 use std::{sync::Arc, time::Duration};

@@ -5,14 +5,13 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use compact_str::CompactString;
 
 use crate::{
-    admission::{refuse_range, stars_of_list},
+    admission::{PREFIXES_MAX, refuse_range, stars_of_list},
     error::ErrorCode,
     ids::StarId,
     key::Key,
     message::{ListRequest, ObjectResponse, ResponseBody},
     object::ListEntry,
     protocol::Token,
-    security::PREFIXES_MAX,
     store::{
         KeyScan, ListKeys, Objects,
         key_index::{NameFilter, merge::Merge},

@@ -51,7 +51,7 @@ impl Attributes {
     pub const BYTES_MAX: usize = 8 << 10;
 
     /// The most entries that are decoded. More than half as many exceed [`Self::BYTES_MAX`].
-    pub(crate) const ENTRIES_MAX: usize = 2 * Self::BYTES_MAX;
+    pub const ENTRIES_MAX: usize = 2 * Self::BYTES_MAX;
 
     /// The name of the metadata entry in which the S3 gateway keeps an object's entity tag, version id and lock.
     ///

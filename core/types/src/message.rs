@@ -1,15 +1,7 @@
-//! Messages: what clients and servers say, and the two codecs they say it in on one port.
-//!
-//! * [`json`]: an 8-byte big-endian length, then a JSON object. Any language can speak it.
-//! * [`frame`]: compact frames: a fixed header, a postcard message, and the value's raw bytes as the tail.
-//!
-//! The first byte tells them apart: a JSON length starts with 0, a compact frame with [`frame::MAGIC`].
+//! The messages of clients and servers. `star_core::message` puts them into frames, or into JSON.
 
 mod fault;
-pub mod frame;
-pub mod json;
 mod local;
-mod mismatch;
 mod object;
 mod peer;
 mod request;
@@ -17,15 +9,14 @@ mod response;
 
 use bytes::Bytes;
 pub use fault::{Asked, Fault};
-pub use json::JsonMessage;
 pub use local::{Capacity, ChunkId, Local, Notice, Position, RoomPlace, SERVICE_LIST};
-pub use mismatch::{CLIENT_PROTOCOL, Mismatch, PEER_PROTOCOL};
 pub use object::{ObjectRequest, ObjectResponse, ReadPart, WriteOptions};
 pub use peer::{NoMessage, PeerMessage};
-#[cfg(feature = "server")]
-pub(crate) use request::decode_set;
-pub use request::{Condition, ListRequest, Request, RequestBody, SetEntry};
+pub use request::{Condition, ListRequest, Request, RequestBody, SetEntry, decode_set};
 pub use response::{ManyEntry, Response, ResponseBody};
+
+/// The longest header: a list of a thousand keys of the greatest length fits.
+pub const HEADER_BYTES_MAX: usize = 2 << 20;
 
 /// A message that travels in a compact frame: a header in postcard, and bytes as the frame's tail.
 pub trait Wire: Clone + std::fmt::Debug + Sized {

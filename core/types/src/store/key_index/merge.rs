@@ -135,9 +135,11 @@ mod tests {
                 let end = key.strip_prefix(&prefix)?.find(&delimiter).filter(|_| !delimiter.is_empty());
                 Some(end.map_or(key.as_str(), |end| &key[..prefix.len() + end + delimiter.len()]).to_owned())
             };
-            let rights = crate::security::Rights { read: readable, ..Default::default() };
-            let within: Vec<CompactString> = rights.readable_under(&prefix).into_iter().map(Into::into).collect();
-            let visible = keys.iter().filter(|key| rights.may_read(key));
+            let overlaps = readable.iter().filter(|part| part.starts_with(&prefix) || prefix.starts_with(*part));
+            let mut within: Vec<CompactString> = overlaps.map(|part| part.max(&prefix).into()).collect();
+            within.sort_unstable();
+            within.dedup_by(|part, before| part.starts_with(before.as_str()));
+            let visible = keys.iter().filter(|key| readable.iter().any(|part| key.starts_with(part)));
             let expected: BTreeSet<_> = visible.filter_map(name).filter(|name| Some(name) > after.as_ref()).collect();
             let list: &ListKeys<'_> = &|star, prefix, after, visit| store.list(star, prefix, after, visit);
             let merge = Merge::new(list, (0..3).map(StarId), (&prefix, &within, &delimiter), after.as_deref());
