@@ -207,6 +207,49 @@ async fn a_member_that_lost_its_store_has_no_vote_until_a_majority_replaces_it()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_that_lacks_committed_entries_is_replaced() {
+    let mut cluster = Cluster::start(3, Transport::Wires, patient_times()).await;
+    let plane = cluster.client();
+    cluster.wait_for_voters(&[0, 1, 2]).await;
+    (0..3).for_each(|index| cluster.stop(index));
+    let file = cluster.options(1).directory.join("control.redb");
+    let older_copy = std::fs::read(&file).expect("a store");
+
+    // Member 2 gets a short log with late terms.
+    for round in 0..5 {
+        cluster.restart(1).await;
+        cluster.restart(2).await;
+        count_up(&plane, "newer", round).await;
+        cluster.stop(1);
+        cluster.stop(2);
+    }
+    // Member 1 forgets those, and commits a longer log in an earlier term.
+    std::fs::write(&file, older_copy).expect("a store");
+    cluster.restart(0).await;
+    cluster.restart(1).await;
+    for expected in 0..50 {
+        count_up(&plane, "older", expected).await;
+    }
+
+    // Only member 2 can win this election.
+    cluster.wires.cut(&cluster.members[1].addr);
+    cluster.restart(2).await;
+    let elected = async {
+        while cluster.host(2).leader().as_ref() != Some(&cluster.members[2]) {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    timeout(time_limit(), elected).await.expect("in time");
+    cluster.wires.mend();
+    assert_eq!(revision(&plane, "older").await, 50);
+
+    // It follows the next leader.
+    cluster.stop(0);
+    count_up(&plane, "older", 50).await;
+    assert_eq!(revision(&plane, "newer").await, 0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_first_start_needs_all_and_later_ones_a_majority() {
     let mut cluster = Cluster::new(3, Transport::Wires, RaftTimes::default());
     cluster.restart(0).await;

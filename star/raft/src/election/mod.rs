@@ -2,6 +2,7 @@
 //! start. None of this affects safety: the library still judges every vote, and no read relies on its leader's lease.
 
 mod campaign;
+mod divergence;
 mod leader;
 mod sickness;
 mod timer;
@@ -19,6 +20,7 @@ use tokio::{sync::Notify, time::sleep};
 
 pub(crate) use self::{campaign::Grants, leader::hand_over};
 use self::{
+    divergence::Divergence,
     sickness::{Lapses, Sickness},
     timer::Timer,
 };
@@ -55,6 +57,7 @@ struct State {
     lapses: Lapses,
     /// When it may next give up the leadership for its sickness.
     may_resign_at: Time,
+    divergence: Divergence,
 }
 
 impl Election {
@@ -68,6 +71,7 @@ impl Election {
             sickness: Sickness::new(hangs),
             lapses: Lapses::default(),
             may_resign_at: Time::ZERO,
+            divergence: Divergence::default(),
         };
         Self { state: Mutex::new(state), requested: Notify::new() }
     }
@@ -192,6 +196,10 @@ pub(crate) async fn respond(service: &Service, call: &[u8]) -> Told {
     };
     let began = PlaneClock::now();
     let (vote, last_log_id) = position(&service.seat);
+    let applied = service.replica.lock().applied();
+    if service.election.lock().divergence.refuses(&ask, vote, applied) {
+        return Told::refused("its log has committed entries that the sender's lacks");
+    }
     let leader = match &ask {
         Ask::Append(append) => Some(append.vote.leader_id),
         Ask::Snapshot(part) => Some(part.vote.leader_id),
