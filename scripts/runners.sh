@@ -7,8 +7,7 @@ PATH="$target/tools/bin:$PATH:/usr/sbin:/sbin"
 # Every command names the same packages and targets, so that Cargo compiles each crate once.
 targets=(--workspace --tests)
 
-# Huge pages save the compiler about a tenth of its time.
-build_tests() { MALLOC_CONF=thp:always,metadata_thp:always "${CARGO:-cargo}" test "${targets[@]}" --no-run; }
+build_tests() { RUSTC_WRAPPER="${RUSTC_WRAPPER:-$PWD/scripts/rustc-for-tests.sh}" "${CARGO:-cargo}" test "${targets[@]}" --no-run; }
 
 # nextest NAME FILTER [OPTION...]: runs Rust tests, and writes the report NAME.xml.
 nextest() {
