@@ -1,83 +1,245 @@
-//! One connection: how it is established, is read, moves to other threads, and ends.
+//! One connection: its state, and how it is established, returns from other threads, and ends.
 
 mod accept;
-mod authorization;
-mod frames;
 
 use std::{
-    io::{self, ErrorKind},
-    net::{SocketAddr, TcpStream},
+    io::{self, ErrorKind, IoSlice, Write},
+    net::{Shutdown, SocketAddr, TcpStream},
     rc::Rc,
     time::Duration,
 };
 
-use bytes::BytesMut;
+use rustix::net::{SendFlags, send};
+use tokio::task::AbortHandle;
 
 pub(super) use self::accept::{AUTHENTICATE_WITHIN, HANDSHAKES_PER_TURN, accepted, close_a_silent_one};
 use super::{
-    ConnectionId, Limits, Shared, State,
-    inbox::{Inbox, Received},
-    log_end,
-    offload::{OffloadState, OffloadedConnection, ReadStreak},
-    supervisor::assert_invariants,
-    turn::end_turn,
+    Shared, State, handler::Reader, inbox::Fill, links::Link, log_end, metrics::Starts, offload::OffloadedConnection,
+    pipeline::OrderedResponses, turn::end_turn, unread::Unread,
 };
 use crate::{
-    error::ErrorCode,
-    message::frame::{self, Decoder, NextRead},
+    ids::ServerId,
     network::Stream,
-    protocol::{Input, Protocol},
+    outbox::Outbox,
+    protocol::{Protocol, Token},
     security::{Access, Refusal, Session},
-    time::Time,
 };
-
-/// How many frames are decoded before the first of them is a step, so that the protocol can prefetch for them together.
-const INPUTS_AT_A_TIME: usize = 32;
 
 /// How long a closed connection may take to read its last bytes.
 const FAREWELL: Duration = Duration::from_millis(500);
 
-/// How a connection continues after a frame.
+/// The part of a token that names a connection: its slot, and how many connections were opened before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Next {
-    Read,
-    /// The connection ends once what is queued for it was written.
-    End,
+pub(crate) struct ConnectionId {
+    pub(super) slot: u32,
+    pub(super) number: u32,
 }
 
-/// The state of an established connection's input.
-pub(super) struct Reader<P: Protocol> {
-    from: Option<SocketAddr>,
-    /// The longest compact frame and the longest JSON text. Another server may send any value that the cluster has accepted.
-    frame_limits: [u64; 2],
-    decoder: Decoder,
-    inbox: Inbox,
-    /// Decoded inputs that the protocol has not processed. They stay beyond a turn only while the client must read its responses.
-    inputs: Vec<Input<P::Message, P::Control>>,
-    streak: ReadStreak,
+impl ConnectionId {
+    pub(super) fn from_token(token: Token) -> Self {
+        Self { slot: token.connection as u32, number: (token.connection >> 32) as u32 }
+    }
+
+    pub(super) fn slot(self) -> usize {
+        self.slot as usize
+    }
+
+    /// Returns the connection, and leaves the other fields of `Io` free.
+    #[inline]
+    pub(super) fn find(self, connections: &mut [Option<Connection>]) -> Option<&mut Connection> {
+        connections.get_mut(self.slot())?.as_mut().filter(|connection| connection.id.number == self.number)
+    }
+
+    pub(crate) fn token(self, request: u64) -> Token {
+        Token { connection: u64::from(self.slot) | u64::from(self.number) << 32, request }
+    }
 }
 
-impl<P: Protocol> Reader<P> {
-    /// `input` was read before the connection came here.
-    fn new(limits: &Limits, from: Option<SocketAddr>, is_peer: bool, input: &[u8]) -> Box<Self> {
-        let compact_bytes_max = if is_peer { limits.frame_bytes_max } else { limits.request_bytes_max };
-        Box::new(Self {
-            from,
-            frame_limits: [compact_bytes_max, limits.json_bytes_max],
-            decoder: Decoder::new(compact_bytes_max),
-            inbox: Inbox::with_frames(input),
-            inputs: Vec::new(),
-            streak: ReadStreak::default(),
-        })
+/// One open connection, without its input.
+#[derive(Debug)]
+pub(crate) struct Connection {
+    pub(super) id: ConnectionId,
+    /// The non-blocking socket, once the connection is established. It is in the epoll set.
+    pub(super) socket: Option<TcpStream>,
+    /// The task that has the socket until then.
+    pub(super) admission: Option<AbortHandle>,
+    pub(super) tls: Option<Box<Session>>,
+    pub(super) access: Access,
+    /// For how many seconds its access has been refused.
+    pub(super) refused_s: u32,
+    /// Set while it is beyond the limit of connections.
+    pub(super) visitor: Option<Visitor>,
+    /// Bytes that are not encrypted yet, or whose records the socket has not taken completely.
+    pub(super) outbox: Outbox,
+    /// Whether it is in `Io::dirty`.
+    pub(super) is_dirty: bool,
+    /// Whether it is in `Io::later`.
+    pub(super) is_later: bool,
+    /// Whether it is in `Io::ready`.
+    pub(super) is_ready: bool,
+    /// Whether a read may find bytes, or the end of the stream. No event repeats that.
+    pub(super) is_readable: bool,
+    /// Whether the stream has ended or failed behind the bytes in the socket.
+    pub(super) has_ended: bool,
+    /// Whether the socket takes no bytes until its next event.
+    pub(super) is_blocked: bool,
+    /// Whether nothing is written, because a link moves here.
+    pub(super) is_held: bool,
+    pub(crate) is_closing: bool,
+    /// Whether the other end gets time to read its last bytes. A socket that is closed with unread input is reset at once.
+    pub(super) gets_farewell: bool,
+    /// Whether its input waits until responses have been sent.
+    pub(crate) is_paused: bool,
+    /// The server at the other end that sends us messages.
+    pub(crate) peer: Option<ServerId>,
+    /// Whether a byte has come.
+    pub(crate) begun: bool,
+    /// Whether it begins as a server's does, and waits until this one has joined.
+    pub(crate) greets: bool,
+    /// Requests that are not answered.
+    pub(crate) under_way: usize,
+    /// The operations and start times of those requests, by id, if metrics are recorded.
+    pub(super) starts: Starts,
+    /// Whether the client speaks JSON: then it gets its answers in the order of its requests.
+    pub(crate) speaks_json: bool,
+    pub(super) ordered: OrderedResponses,
+    /// Frames that came in whole.
+    pub(crate) frames: u64,
+    /// The memory of its input that is read but not handled.
+    pub(crate) partial_bytes: usize,
+    /// For how many seconds that input has waited.
+    pub(crate) partial_age_s: u32,
+    /// The link of ours that it carries: what waits there is no client's.
+    pub(super) link: Option<Rc<Link>>,
+    /// What it adds to [`Unread`].
+    pub(super) unread_bytes: usize,
+    /// For how many seconds the client has taken nothing although something waits.
+    pub(super) unread_age_s: u32,
+}
+
+impl Connection {
+    pub(super) fn new(id: ConnectionId, access: Access) -> Self {
+        Self {
+            id,
+            socket: None,
+            admission: None,
+            tls: None,
+            access,
+            refused_s: 0,
+            visitor: None,
+            outbox: Outbox::default(),
+            is_dirty: false,
+            is_later: false,
+            is_ready: false,
+            is_readable: false,
+            has_ended: false,
+            is_blocked: false,
+            is_held: false,
+            gets_farewell: false,
+            is_closing: false,
+            is_paused: false,
+            peer: None,
+            begun: false,
+            greets: false,
+            under_way: 0,
+            starts: Starts::default(),
+            speaks_json: false,
+            ordered: OrderedResponses::default(),
+            frames: 0,
+            partial_bytes: 0,
+            partial_age_s: 0,
+            link: None,
+            unread_bytes: 0,
+            unread_age_s: 0,
+        }
     }
 
-    fn has_input(&self) -> bool {
-        self.inbox.has_frames() || !self.inputs.is_empty()
+    #[inline]
+    pub(super) fn record_read(&mut self, fill: Fill) {
+        self.is_readable = fill == Fill::Full || (fill == Fill::Short && self.has_ended);
     }
 
-    fn held_bytes(&self) -> usize {
-        let value_bytes = |input: &_| if let Input::Request { request, .. } = input { request.value.len() } else { 0 };
-        self.inbox.held_bytes() + self.inputs.iter().map(value_bytes).sum::<usize>()
+    /// Sends a FIN, or also ends the input.
+    pub(super) fn shut_down(&self, how: Shutdown) {
+        // It fails only if the connection has ended already.
+        let _ = self.socket.as_ref().map(|socket| socket.shutdown(how));
+    }
+
+    pub(super) fn is_between_servers(&self) -> bool {
+        self.peer.is_some() || self.link.is_some()
+    }
+
+    /// Returns the number of encrypted bytes that wait for the socket.
+    #[inline]
+    pub(super) fn unsent_bytes(&self) -> usize {
+        self.tls.as_ref().map_or(0, |tls| tls.unsent_bytes())
+    }
+
+    /// Writes queued output, until the socket takes no more or fails.
+    #[inline]
+    pub(super) fn write_output(&mut self) -> io::Result<()> {
+        while self.has_output() {
+            let Self { outbox, socket, tls, .. } = self;
+            let count = match outbox.only_slice() {
+                Some(bytes) => try_write(socket.as_ref(), tls, &[IoSlice::new(bytes)]),
+                None => {
+                    let mut slices: Vec<IoSlice<'_>> = Vec::new();
+                    outbox.slices(&mut slices);
+                    try_write(socket.as_ref(), tls, &slices)
+                }
+            }?;
+            self.unread_age_s = 0;
+            self.outbox.advance(count);
+        }
+        Ok(())
+    }
+
+    /// Queues a response's value. A long one goes straight to the socket, as far as that takes it.
+    #[inline]
+    pub(super) fn write_through(&mut self, value: &[u8]) {
+        let Self { outbox, socket, tls, is_blocked, is_held, unread_age_s, .. } = self;
+        outbox.write_through(value, |slices| {
+            if *is_blocked || *is_held {
+                Ok(0)
+            } else {
+                try_write(socket.as_ref(), tls, slices).inspect(|_| *unread_age_s = 0)
+            }
+        });
+    }
+
+    /// Counts its output, and adds it to `dirty`.
+    #[inline]
+    pub(super) fn schedule_flush(&mut self, dirty: &mut Vec<ConnectionId>, unread: &mut Unread) {
+        unread.count(self);
+        if !std::mem::replace(&mut self.is_dirty, true) {
+            dirty.push(self.id);
+        }
+    }
+
+    #[inline]
+    pub(super) fn has_output(&self) -> bool {
+        self.outbox.len() + self.unsent_bytes() > 0
+    }
+}
+
+/// A connection beyond `connections_max`. It may ask for the status, or prove that it is a server.
+///
+/// Visitors have slots of their own, so they take none from clients or servers.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Visitor {
+    pub(super) age_s: u32,
+    pub(super) wants_slot: bool,
+    /// Whether it has begun the handshake of a server.
+    pub(super) may_be_server: bool,
+}
+
+/// Writes without blocking, and returns how many bytes of `slices` are done.
+fn try_write(socket: Option<&TcpStream>, tls: &mut Option<Box<Session>>, slices: &[IoSlice<'_>]) -> io::Result<usize> {
+    let mut socket = socket.ok_or(io::ErrorKind::NotConnected)?;
+    match (tls, slices) {
+        (None, [only]) => Ok(send(socket, only, SendFlags::NOSIGNAL)?),
+        (None, _) => socket.write_vectored(slices),
+        (Some(session), _) => session.write(slices, |bytes| socket.write(bytes)),
     }
 }
 
@@ -133,11 +295,11 @@ pub(super) fn came_back<P: Protocol>(shared: &Shared<P>, moving: OffloadedConnec
     shared.with_io(|io| io.resume(id, &output));
 }
 
-fn shown(from: Option<SocketAddr>) -> String {
+pub(super) fn shown(from: Option<SocketAddr>) -> String {
     from.map_or_else(|| "a client".to_owned(), |from| from.to_string())
 }
 
-fn on_read_error(access: &Access, from: Option<SocketAddr>, error: &io::Error) {
+pub(super) fn on_read_error(access: &Access, from: Option<SocketAddr>, error: &io::Error) {
     // An invalid TLS record.
     if error.kind() == ErrorKind::InvalidData {
         access.count(Refusal::BadProtocol);
@@ -180,222 +342,5 @@ pub(super) async fn close_all<P: Protocol + 'static>(shared: &Rc<Shared<P>>) {
             return;
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
-    }
-}
-
-/// Gives a ready connection its part of a turn: at most one read. Returns the time at which it read the clock, if it did.
-pub(super) fn serve<P: Protocol>(shared: &Shared<P>, state: &mut State<P>, id: ConnectionId) -> Option<Time> {
-    let connection = state.io.get(id)?;
-    connection.is_ready = false;
-    if connection.is_closing {
-        state.io.discard_input(id, &mut state.buffer);
-        return None;
-    }
-    let mut reader = state.readers.get_mut(id.slot())?.take()?;
-    let mut handler = Handler { shared, state, reader: &mut reader, id, is_restricted: true, now: Time::ZERO };
-    let received = handler.receive();
-    let now = shared.clock.now();
-    handler.now = now;
-    if let Some(received) = received {
-        handler.handle(&received);
-        state.buffer.recycle(received);
-    }
-    if state.io.get(id).is_some_and(|connection| !connection.is_closing) {
-        state.readers[id.slot()] = Some(reader);
-    }
-    Some(now)
-}
-
-/// Handles one connection's input during a turn.
-struct Handler<'a, P: Protocol> {
-    shared: &'a Shared<P>,
-    state: &'a mut State<P>,
-    reader: &'a mut Reader<P>,
-    id: ConnectionId,
-    /// Whether the frames need a check of their rights.
-    is_restricted: bool,
-    /// A time after the frames had arrived.
-    now: Time,
-}
-
-impl<P: Protocol> Handler<'_, P> {
-    /// Returns the bytes that have waited, or else reads the socket. `None`: there is nothing to parse here.
-    fn receive(&mut self) -> Option<Received> {
-        if self.reader.has_input() {
-            return Some(self.reader.inbox.take_frames());
-        }
-        let State { io, buffer, .. } = &mut *self.state;
-        if io.requests_allowed(self.id) == 0 {
-            io.get(self.id)?.is_paused = true;
-            return None;
-        }
-        let is_memory_short = io.is_memory_short_for(self.id);
-        if is_memory_short && io.must_wait_for_memory(self.id, self.reader.inbox.frame_bytes()) {
-            return None;
-        }
-        let connection = io.get(self.id)?;
-        let socket = connection.socket.as_ref()?;
-        let (fill, received) =
-            match self.reader.inbox.read(socket, connection.tls.as_deref_mut(), buffer, is_memory_short) {
-                Ok(read) => read,
-                Err(error) => {
-                    on_read_error(&connection.access, self.reader.from, &error);
-                    // A client that has ended its requests still gets this turn's responses.
-                    io.close(self.id);
-                    return None;
-                }
-            };
-        connection.record_read(fill);
-        match received {
-            None => self.finish(0),
-            Some(received) if self.may_offload(received.bytes()) => {
-                self.offload(received.bytes());
-                self.state.buffer.recycle(received);
-            }
-            received => return received,
-        }
-        None
-    }
-
-    /// Handles as many frames as the connection's limits allow, and keeps the rest.
-    fn handle(&mut self, received: &Received) {
-        let mut rest = received.bytes();
-        let mut frames = 0;
-        if self.shared.must_wait_for_lease_in(self.state, self.now) {
-            self.reader.inbox.keep_frames(received, rest);
-        } else if self.take_frames(received, &mut rest, &mut frames) == Next::End {
-            return self.state.io.close_after_farewell(self.id);
-        }
-        self.finish(frames);
-    }
-
-    /// Parses `rest`, which is the end of `received`, and counts its `frames`.
-    fn take_frames<'b>(&mut self, received: &'b Received, rest: &mut &'b [u8], frames: &mut u64) -> Next {
-        self.review_access();
-        self.step_inputs();
-        'frames: while self.reader.inputs.is_empty() && !rest.is_empty() {
-            let allowed = self.state.io.requests_allowed(self.id);
-            if allowed == 0 {
-                break;
-            }
-            for _ in 0..allowed.min(INPUTS_AT_A_TIME) {
-                let frame = match self.reader.decoder.decode_in_place(rest) {
-                    Ok(Some(frame)) => frame,
-                    Ok(None) => {
-                        self.step_inputs();
-                        if !self.reader.inputs.is_empty() {
-                            break 'frames;
-                        }
-                        self.reader.inbox.keep_partial(rest, self.reader.decoder.wanted_bytes(rest));
-                        return Next::Read;
-                    }
-                    Err(error) => {
-                        self.step_inputs();
-                        return self.on_broken_stream(error, rest);
-                    }
-                };
-                *frames += 1;
-                let decoded = self.reader.inputs.len();
-                let is_compact = matches!(frame, frame::Frame::Compact { .. });
-                let screened = if self.is_restricted { self.screen(&frame) } else { None };
-                if screened.unwrap_or_else(|| self.on_frame(frame, received, rest)) == Next::End {
-                    self.step_inputs();
-                    return Next::End;
-                }
-                // A frame that was handled at once may have changed what is allowed.
-                if self.reader.inputs.len() != decoded + 1 || !is_compact || rest.is_empty() {
-                    break;
-                }
-            }
-            self.step_inputs();
-        }
-        self.reader.inbox.keep_frames(received, rest);
-        Next::Read
-    }
-
-    /// Steps the protocol through the decoded inputs. Leaves those of a client that has to read its responses first.
-    #[inline]
-    fn step_inputs(&mut self) {
-        if !self.reader.inputs.is_empty() {
-            self.step_some_inputs();
-        }
-    }
-
-    fn step_some_inputs(&mut self) {
-        let State { protocol, io, .. } = &mut *self.state;
-        let inputs = &mut self.reader.inputs;
-        if inputs.len() > 1 {
-            protocol.expect(inputs);
-        }
-        let mut stepped = 0;
-        for input in inputs.iter_mut() {
-            if io.is_full(self.id) {
-                break;
-            }
-            if let Input::Request { token, request } = input {
-                io.record_request(*token, request, self.now);
-            }
-            protocol.step(self.now, std::mem::replace(input, Input::Tick), io);
-            assert_invariants(protocol);
-            stepped += 1;
-        }
-        inputs.drain(..stepped);
-    }
-
-    /// Counts the memory of the input that stays, and decides when the connection is served again.
-    fn finish(&mut self, frames: u64) {
-        let State { io, readers, .. } = &mut *self.state;
-        match io.record_input(self.id, frames, self.reader.held_bytes()) {
-            Some(largest) if largest == self.id => {
-                // A JSON client would take the error for the outcome of a request in flight.
-                if io.get(self.id).is_some_and(|connection| connection.speaks_json && connection.under_way > 0) {
-                    return io.close(self.id);
-                }
-                let text =
-                    "the server's buffer for incomplete messages is full ([limits] partial_bytes_max); retry later";
-                self.refuse(ErrorCode::Overloaded, text);
-                return self.state.io.close_after_farewell(self.id);
-            }
-            // The next connection of this turn needs the memory.
-            Some(largest) => readers[largest.slot()] = None,
-            None => {}
-        }
-        if self.reader.has_input() || io.get(self.id).is_some_and(|connection| connection.is_readable) {
-            let is_blocked =
-                if self.reader.inputs.is_empty() { io.requests_allowed(self.id) == 0 } else { io.is_full(self.id) };
-            match io.get(self.id) {
-                Some(connection) if is_blocked => connection.is_paused = true,
-                _ => io.wake(self.id),
-            }
-        }
-    }
-
-    /// Returns whether the client only reads, and `input` begins with its next read.
-    fn may_offload(&mut self, input: &[u8]) -> bool {
-        self.shared.reader_handoff.is_some()
-            && self.reader.streak.is_long_enough()
-            && !self.state.io.offloaded.is_recalled()
-            && !self.reader.decoder.is_in_a_frame()
-            && matches!(frame::next_read(input), NextRead::Whole(_))
-            && self.state.io.is_quiet(self.id)
-            && self.with_access(|access| access.read_rights().is_some()) == Some(true)
-    }
-
-    /// Hands the connection to the threads that answer reads.
-    fn offload(&mut self, input: &[u8]) {
-        let offloaded = self.state.io.leave_open();
-        if let Some(handoff) = &self.shared.reader_handoff
-            && let Some((Some(stream), tls, access)) = self.state.io.release(self.id)
-        {
-            let pass = OffloadState { streak: self.reader.streak, offloaded, tls, access };
-            handoff(OffloadedConnection { stream, input: BytesMut::from(input), output: Vec::new(), pass });
-        }
-    }
-
-    /// Changes what is known of this connection, while it is there.
-    fn with(&mut self, change: impl FnOnce(&mut super::io::Connection)) {
-        if let Some(connection) = self.state.io.get(self.id) {
-            change(connection);
-        }
     }
 }

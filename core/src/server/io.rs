@@ -1,174 +1,63 @@
-//! The open connections of a server, and what is known of each.
-
-mod backpressure;
-mod expiry;
-mod long_responses;
-mod metrics;
-mod sending;
-mod visitors;
+//! The open connections of a server, and its output path: peer messages and client responses are queued, and written to the sockets at
+//! the end of a turn (one pass of the event loop).
+//!
+//! [`Backpressure`] bounds the memory of the input, [`Unread`] that of the output, and [`Recorder`] keeps the metrics.
 
 use std::{
     collections::VecDeque,
+    io,
     net::{Shutdown, TcpStream},
     os::fd::AsRawFd,
     rc::Rc,
     sync::Arc,
+    time::Duration,
 };
 
+use bytes::Bytes;
 use mio::{Interest, Registry, event::Event, unix::SourceFd};
+use rustix::net::{send, sockopt};
 use tokio::task::AbortHandle;
+use tracing::{debug, info, warn};
 
-use self::{backpressure::Backpressure, visitors::Visitor};
 use super::{
     Limits, TcpInfo,
+    backpressure::Backpressure,
+    connection::{AUTHENTICATE_WITHIN, Connection, ConnectionId, Visitor},
     inbox::{Fill, SharedBuffer},
     links::{ACCEPTED_TICKET, Link, OUT_OF_BAND_TICKET},
+    metrics::{Operation, Recorder},
     offload::OffloadShared,
-    pipeline::OrderedResponses,
+    unread::{STALLED_S, Unread},
 };
-use crate::outbox::Outbox;
 use crate::{
     collections::{Map, Set},
+    error::{ErrorCode, Failure},
     ids::ServerId,
-    protocol::Token,
-    security::{Access, Session},
+    memory::{LargeResponse, MemoryUsage},
+    message::{
+        Request, ResponseBody, Wire,
+        frame::{self, FrameKind},
+        json::{self, Piece},
+    },
+    outbox::Outbox,
+    protocol::{Effects, Token},
+    security::{Access, Denial, Session},
+    status::with_field,
+    time::Time,
 };
 
 /// The request number of JSON messages, which have no id, unless they are in a group of writes.
 pub(crate) const JSON_REQUEST: u64 = u64::MAX;
 
-/// The part of a token that names a connection: its slot, and how many connections were opened before it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct ConnectionId {
-    slot: u32,
-    number: u32,
-}
+/// The most unanswered requests of all clients together, as a multiple of what one connection may have. Beyond it each
+/// connection gets an equal share.
+const UNDER_WAY_CONNECTIONS: usize = 64;
 
-impl ConnectionId {
-    fn from_token(token: Token) -> Self {
-        Self { slot: token.connection as u32, number: (token.connection >> 32) as u32 }
-    }
+/// The most visitors at a time. A further one replaces another, so that a crowd of clients does not keep the status out.
+const VISITORS_MAX: usize = 16;
 
-    pub(super) fn slot(self) -> usize {
-        self.slot as usize
-    }
-
-    /// Returns the connection, and leaves the other fields of [`Io`] free.
-    #[inline]
-    pub(super) fn find(self, connections: &mut [Option<Connection>]) -> Option<&mut Connection> {
-        connections.get_mut(self.slot())?.as_mut().filter(|connection| connection.id.number == self.number)
-    }
-
-    pub(crate) fn token(self, request: u64) -> Token {
-        Token { connection: u64::from(self.slot) | u64::from(self.number) << 32, request }
-    }
-}
-
-/// One open connection, without its input.
-#[derive(Debug)]
-pub(crate) struct Connection {
-    id: ConnectionId,
-    /// The non-blocking socket, once the connection is established. It is in the epoll set.
-    pub(super) socket: Option<TcpStream>,
-    /// The task that has the socket until then.
-    pub(super) admission: Option<AbortHandle>,
-    pub(super) tls: Option<Box<Session>>,
-    pub(super) access: Access,
-    /// For how many seconds its access has been refused.
-    refused_s: u32,
-    /// Set while it is beyond the limit of connections.
-    pub(super) visitor: Option<Visitor>,
-    /// Bytes that are not encrypted yet, or whose records the socket has not taken completely.
-    pub(super) outbox: Outbox,
-    /// Whether it is in [`Io::dirty`].
-    is_dirty: bool,
-    /// Whether it is in [`Io::later`].
-    is_later: bool,
-    /// Whether it is in [`Io::ready`].
-    pub(super) is_ready: bool,
-    /// Whether a read may find bytes, or the end of the stream. No event repeats that.
-    pub(super) is_readable: bool,
-    /// Whether the stream has ended or failed behind the bytes in the socket.
-    has_ended: bool,
-    /// Whether the socket takes no bytes until its next event.
-    is_blocked: bool,
-    /// Whether nothing is written, because a link moves here.
-    is_held: bool,
-    pub(crate) is_closing: bool,
-    /// Whether the other end gets time to read its last bytes. A socket that is closed with unread input is reset at once.
-    gets_farewell: bool,
-    /// Whether its input waits until responses have been sent.
-    pub(crate) is_paused: bool,
-    /// The server at the other end that sends us messages.
-    pub(crate) peer: Option<ServerId>,
-    /// Whether a byte has come.
-    pub(crate) begun: bool,
-    /// Whether it begins as a server's does, and waits until this one has joined.
-    pub(crate) greets: bool,
-    /// Requests that are not answered.
-    pub(crate) under_way: usize,
-    /// The operations and start times of those requests, by id, if metrics are recorded.
-    starts: metrics::Starts,
-    /// Whether the client speaks JSON: then it gets its answers in the order of its requests.
-    pub(crate) speaks_json: bool,
-    pub(super) ordered: OrderedResponses,
-    /// Frames that came in whole.
-    pub(crate) frames: u64,
-    /// The memory of its input that is read but not handled.
-    pub(crate) partial_bytes: usize,
-    /// For how many seconds that input has waited.
-    pub(crate) partial_age_s: u32,
-    /// The link of ours that it carries: what waits there is no client's.
-    pub(super) link: Option<Rc<Link>>,
-    /// What it adds to [`Io::unread_bytes`].
-    pub(super) unread_bytes: usize,
-    /// For how many seconds the client has taken nothing although something waits.
-    pub(super) unread_age_s: u32,
-}
-
-impl Connection {
-    #[inline]
-    pub(super) fn record_read(&mut self, fill: Fill) {
-        self.is_readable = fill == Fill::Full || (fill == Fill::Short && self.has_ended);
-    }
-
-    /// Sends a FIN, or also ends the input.
-    fn shut_down(&self, how: Shutdown) {
-        // It fails only if the connection has ended already.
-        let _ = self.socket.as_ref().map(|socket| socket.shutdown(how));
-    }
-
-    pub(super) fn is_between_servers(&self) -> bool {
-        self.peer.is_some() || self.link.is_some()
-    }
-
-    /// Returns the number of encrypted bytes that wait for the socket.
-    #[inline]
-    pub(super) fn unsent_bytes(&self) -> usize {
-        self.tls.as_ref().map_or(0, |tls| tls.unsent_bytes())
-    }
-
-    /// Updates its part of `total_bytes`, the memory of the responses that clients have not read.
-    #[inline]
-    pub(super) fn count_unread(&mut self, total_bytes: &mut usize) {
-        let bytes = if self.link.is_some() { 0 } else { self.outbox.held_bytes() + self.unsent_bytes() };
-        *total_bytes = *total_bytes + bytes - std::mem::replace(&mut self.unread_bytes, bytes);
-    }
-
-    /// Counts its output, and adds it to `dirty`.
-    #[inline]
-    fn schedule_flush(&mut self, dirty: &mut Vec<ConnectionId>, unread_bytes: &mut usize) {
-        self.count_unread(unread_bytes);
-        if !std::mem::replace(&mut self.is_dirty, true) {
-            dirty.push(self.id);
-        }
-    }
-
-    #[inline]
-    pub(super) fn has_output(&self) -> bool {
-        self.outbox.len() + self.unsent_bytes() > 0
-    }
-}
+/// A visitor is closed this many full seconds after its arrival, or after its last refused request.
+const VISIT_SECONDS: u32 = 4;
 
 /// All open connections of a server.
 #[derive(Debug)]
@@ -195,14 +84,11 @@ pub(crate) struct Io {
     /// Connections that are removed at the end of the turn.
     closed: Vec<ConnectionId>,
     scratch: Vec<u8>,
-    /// The sum of [`Connection::partial_bytes`].
-    partial_bytes: usize,
-    /// What all clients have not read yet, as the memory that it takes.
-    pub(super) unread_bytes: usize,
     /// The sum of [`Connection::under_way`].
     pub(super) under_way: usize,
-    backpressure: Backpressure,
-    recorder: metrics::Recorder,
+    pub(super) backpressure: Backpressure,
+    unread: Unread,
+    pub(super) recorder: Recorder,
     pub(super) placement: Option<tokio::sync::watch::Receiver<crate::storage::PlacementStatus>>,
     pub(super) gateways: Option<std::sync::Arc<crate::gateways::Registry>>,
 }
@@ -224,11 +110,10 @@ impl Io {
             ready: VecDeque::new(),
             closed: Vec::new(),
             scratch: Vec::new(),
-            partial_bytes: 0,
-            unread_bytes: 0,
             under_way: 0,
-            backpressure: Backpressure::new(),
-            recorder: metrics::Recorder::default(),
+            backpressure: Backpressure::new(limits.partial_bytes_max),
+            unread: Unread::new(&limits),
+            recorder: Recorder::default(),
             placement: None,
             gateways: None,
         }
@@ -258,39 +143,7 @@ impl Io {
         self.open += 1;
         self.opened = self.opened.wrapping_add(1);
         let id = ConnectionId { slot, number: self.opened };
-        self.connections[slot as usize] = Some(Connection {
-            id,
-            socket: None,
-            admission: None,
-            tls: None,
-            access,
-            refused_s: 0,
-            visitor: None,
-            outbox: Outbox::default(),
-            is_dirty: false,
-            is_later: false,
-            is_ready: false,
-            is_readable: false,
-            has_ended: false,
-            is_blocked: false,
-            is_held: false,
-            gets_farewell: false,
-            is_closing: false,
-            is_paused: false,
-            peer: None,
-            begun: false,
-            greets: false,
-            under_way: 0,
-            starts: metrics::Starts::default(),
-            speaks_json: false,
-            ordered: OrderedResponses::default(),
-            frames: 0,
-            partial_bytes: 0,
-            partial_age_s: 0,
-            link: None,
-            unread_bytes: 0,
-            unread_age_s: 0,
-        });
+        self.connections[slot as usize] = Some(Connection::new(id, access));
         id
     }
 
@@ -364,7 +217,7 @@ impl Io {
         if let Some(link) = &connection.link {
             link.news.notify_one();
         }
-        self.unread_bytes -= connection.unread_bytes;
+        self.unread.remove(&connection);
         self.under_way -= connection.under_way;
         self.free.push(id.slot);
         self.open -= 1;
@@ -478,7 +331,7 @@ impl Io {
     #[inline]
     pub(crate) fn requests_allowed(&mut self, id: ConnectionId) -> usize {
         let under_way_max = self.under_way_max();
-        let outbox_bytes_max = self.outbox_bytes_max();
+        let outbox_bytes_max = self.unread.outbox_bytes_max();
         match self.get(id) {
             Some(connection) if connection.link.is_some() || connection.outbox.len() <= outbox_bytes_max => {
                 (if connection.speaks_json { 1 } else { under_way_max }).saturating_sub(connection.under_way)
@@ -557,5 +410,477 @@ impl Io {
 
     pub(crate) fn is_failed(&self, to: ServerId) -> bool {
         self.failed_links.contains(&to)
+    }
+
+    #[inline]
+    pub(super) fn record_request(&mut self, token: Token, request: &Request, now: Time) {
+        if self.recorder.is_enabled() {
+            let operation = self.recorder.count_request(request);
+            self.record_start(token, operation, now);
+        }
+    }
+
+    #[inline]
+    pub(super) fn record_start(&mut self, token: Token, operation: Operation, now: Time) {
+        if self.recorder.is_enabled()
+            && let Some(connection) = self.get(ConnectionId::from_token(token))
+        {
+            connection.starts.insert(token.request, (operation, now), connection.under_way);
+        }
+    }
+
+    /// Records a connection's complete frames, and the memory of its remaining input. If all input exceeds the limit, returns the client
+    /// that has the most. That one is closed, unless it is `id`.
+    #[inline]
+    pub(super) fn record_input(&mut self, id: ConnectionId, frames: u64, bytes: usize) -> Option<ConnectionId> {
+        let connection = self.get(id)?;
+        connection.frames += frames;
+        let has_ended = frames > 0 || bytes == 0;
+        if has_ended {
+            connection.partial_age_s = 0;
+        }
+        let before = std::mem::replace(&mut connection.partial_bytes, bytes);
+        if before == 0 && bytes == 0 {
+            return None;
+        }
+        if has_ended && before > 0 {
+            self.backpressure.on_frame_ended(id, before).into_iter().for_each(|id| self.wake(id));
+        }
+        let largest = self.backpressure.resize(before, bytes, &self.connections)?;
+        if largest != id {
+            info!(
+                "closing the client with the largest incomplete message: the buffer for incomplete messages is full \
+                 ([limits] partial_bytes_max)"
+            );
+            self.close(largest);
+        }
+        Some(largest)
+    }
+
+    /// How many unanswered requests one connection may have before it is not read from.
+    #[inline]
+    pub(super) fn under_way_max(&self) -> usize {
+        let (one, all) =
+            (self.limits.requests_under_way_max, self.limits.requests_under_way_max * UNDER_WAY_CONNECTIONS);
+        if self.under_way < all { one } else { (all / self.open.max(1)).clamp(1, one) }
+    }
+
+    /// Whether so much waits for a client that its next request has to wait. Cheap while little waits for all together.
+    #[inline]
+    pub(crate) fn is_full(&mut self, id: ConnectionId) -> bool {
+        if self.unread.is_little() {
+            return false;
+        }
+        let bytes_max = self.unread.outbox_bytes_max();
+        self.get(id).is_some_and(|connection| connection.link.is_none() && connection.outbox.len() > bytes_max)
+    }
+
+    /// Keeps count of what waits for a client.
+    #[inline]
+    pub(super) fn count_unread(&mut self, id: ConnectionId) {
+        if let Some(connection) = id.find(&mut self.connections) {
+            self.unread.count(connection);
+        }
+    }
+
+    /// Once a second: gives back what idle connections keep, and closes clients that have stopped reading where others need
+    /// the room.
+    pub(crate) fn look_after_unread(&mut self) {
+        self.backpressure.update_gauge();
+        self.unread.update_gauge();
+        for connection in self.connections.iter_mut().flatten() {
+            connection.outbox.trim();
+            connection.tls.iter_mut().for_each(|tls| tls.trim());
+            connection.unread_age_s = if connection.has_output() { connection.unread_age_s + 1 } else { 0 };
+        }
+        let holds_permit = |io: &mut Self, id| io.get(id).is_some_and(|one| one.outbox.has_permit());
+        if !self.unread.is_crowded() && !self.connections.iter().flatten().any(|one| one.outbox.has_permit()) {
+            return;
+        }
+        let ids = self.ids().into_iter();
+        let with_bytes = ids.filter_map(|id| self.get(id).map(|one| (one.unread_bytes, one.unread_age_s, id)));
+        let mut stalled: Vec<_> = with_bytes.filter(|(bytes, age_s, _)| *bytes > 0 && *age_s > STALLED_S).collect();
+        stalled.sort_unstable_by_key(|(bytes, ..)| *bytes);
+        let mut closed = (0, 0);
+        while let Some((bytes, _, id)) = stalled.pop() {
+            // Other large responses wait for the permit.
+            if !self.unread.is_crowded() && !holds_permit(self, id) {
+                continue;
+            }
+            self.abort(id);
+            closed = (closed.0 + 1, closed.1 + bytes);
+        }
+        if closed.0 > 0 {
+            warn!(
+                connections = closed.0,
+                bytes = closed.1,
+                "closed clients that have read nothing for {STALLED_S} s: unread responses exceed half of [limits] \
+                 unread_bytes_max, or the memory budget"
+            );
+        }
+    }
+
+    /// Closes a connection and drops what waits for it, here and in the system.
+    fn abort(&mut self, id: ConnectionId) {
+        if let Some(connection) = self.get(id) {
+            connection.outbox = Outbox::default();
+            // Without it the system would go on to offer the client what it does not read.
+            let _ = connection.socket.as_ref().map(|socket| sockopt::set_socket_linger(socket, Some(Duration::ZERO)));
+            self.count_unread(id);
+            self.close(id);
+        }
+    }
+
+    /// Makes a new connection a visitor.
+    pub(super) fn add_visitor(&mut self, id: ConnectionId) {
+        let visitors = self.connections.iter().flatten().filter(|one| one.visitor.is_some() && !one.is_closing);
+        // A client goes before a server, and one that has had a response before one that waits. Then the oldest goes.
+        let order = |one: &&Connection| {
+            let is_client = one.visitor.is_some_and(|visitor| !visitor.may_be_server);
+            (is_client, one.frames > 0, self.opened.wrapping_sub(one.id.number))
+        };
+        let is_full = visitors.clone().count() >= VISITORS_MAX;
+        if let Some(replaced) = visitors.max_by_key(order).map(|one| one.id).filter(|_| is_full) {
+            self.close(replaced);
+        }
+        if let Some(connection) = self.get(id) {
+            connection.visitor = Some(Visitor::default());
+        }
+    }
+
+    /// Fails if the connection is a visitor. It stays open, because a client cannot know the outcome of a write that a close cuts off.
+    pub(super) fn refuse_visitor(&mut self, id: ConnectionId) -> Result<(), Denial> {
+        let Some(visitor) = self.get(id).and_then(|connection| connection.visitor.as_mut()) else { return Ok(()) };
+        (visitor.age_s, visitor.wants_slot) = (0, true);
+        let text = format!(
+            "all {} connections of this server are in use ([limits] connections_max). Close unused ones, or raise the limit",
+            self.limits.connections_max
+        );
+        Err(Denial { failure: Failure::new(ErrorCode::Overloaded, text), ends_connection: false })
+    }
+
+    /// Once a second: gives free slots to the visitors that were refused, and closes those whose time is over.
+    pub(super) fn review_visitors(&mut self) {
+        for id in self.ids() {
+            let Some(visitor) = self.get(id).and_then(|connection| connection.visitor.as_mut()) else { continue };
+            visitor.age_s += 1;
+            let Visitor { age_s, wants_slot, .. } = *visitor;
+            if age_s > VISIT_SECONDS {
+                self.close(id);
+            } else if wants_slot
+                && self.free_slot()
+                && let Some(connection) = self.get(id)
+            {
+                connection.visitor = None;
+            }
+        }
+    }
+
+    /// Returns whether a slot is free. As for a new connection, a silent one gives way.
+    fn free_slot(&mut self) -> bool {
+        if let Some(silent) = self.longest_silent().filter(|_| self.staying() >= self.limits.connections_max) {
+            self.close(silent);
+        }
+        self.staying() < self.limits.connections_max
+    }
+
+    /// After a change of keys, certificates or mode: closes the links and the waiting clients that are refused now. Other clients get
+    /// the reason with their next request.
+    pub(super) fn close_refused(&mut self) {
+        self.ids().into_iter().for_each(|id| self.close_if_refused(id));
+    }
+
+    pub(super) fn close_if_refused(&mut self, id: ConnectionId) {
+        let Some(connection) = self.get(id).filter(|connection| !connection.is_closing) else { return };
+        let Some(refusal) = connection.access.refusal() else { return };
+        if connection.is_between_servers() || connection.greets {
+            self.close(id);
+        } else if connection.under_way > 0 {
+            let body = ResponseBody::Error(connection.access.deny(refusal).failure);
+            if connection.speaks_json {
+                let request = connection.ordered.next_id().unwrap_or(JSON_REQUEST);
+                self.respond(id.token(request), &body, &[]);
+            }
+            self.close(id);
+        }
+    }
+
+    /// Once a second: closes the connections that have been refused for too long.
+    pub(super) fn close_unauthenticated(&mut self) {
+        for id in self.ids() {
+            let Some(connection) = self.get(id) else { continue };
+            connection.refused_s = if connection.access.refusal().is_some() { connection.refused_s + 1 } else { 0 };
+            if u64::from(connection.refused_s) > AUTHENTICATE_WITHIN.as_secs() {
+                self.close(id);
+            }
+        }
+    }
+
+    /// Appends a message to the outbox of each server in `to`. `schedule` decides when a connection is flushed.
+    fn queue_message<M: Wire>(&mut self, to: &[ServerId], message: &M, schedule: impl Fn(&mut Self, ConnectionId)) {
+        let tail = message.tail();
+        let mut head = std::mem::take(&mut self.scratch);
+        head.clear();
+        frame::encode_head(FrameKind::Peer, 0, message, tail.len(), &mut head);
+        for to in to {
+            let Some(id) = self.link(*to) else { continue };
+            let Some(connection) = self.get(id).filter(|connection| !connection.is_closing) else { continue };
+            connection.outbox.open().extend_from_slice(&head);
+            connection.outbox.push(tail);
+            schedule(self, id);
+            self.check_link(*to, id);
+        }
+        self.scratch = head;
+    }
+
+    /// Counts a connection's output, and includes it in the next flush.
+    #[inline]
+    fn schedule_flush(&mut self, id: ConnectionId) {
+        if let Some(connection) = id.find(&mut self.connections) {
+            connection.schedule_flush(&mut self.dirty, &mut self.unread);
+        }
+    }
+
+    /// Defers a connection's flush until it has urgent output, or until [`Self::schedule_deferred`].
+    fn defer_flush(&mut self, id: ConnectionId) {
+        if self.get(id).is_some_and(|connection| !std::mem::replace(&mut connection.is_later, true)) {
+            self.later.push(id);
+        }
+    }
+
+    /// Queues a frame that does not come from the protocol.
+    pub(crate) fn send_frame(&mut self, id: ConnectionId, kind: FrameKind, frame_id: u64, header: &[u8]) {
+        if let Some(connection) = self.get(id) {
+            frame::encode_with(kind, frame_id, 0, connection.outbox.open(), |out| out.extend_from_slice(header));
+            self.schedule_flush(id);
+        }
+    }
+
+    /// Queues an error response that belongs to no request id.
+    pub(crate) fn refuse(&mut self, id: ConnectionId, as_json: bool, body: &ResponseBody) {
+        self.recorder.record_refusal(body);
+        self.send_unasked(id, |out| {
+            if as_json {
+                json::response(body, &[], out);
+            } else {
+                frame::encode_response(0, body, 0, out);
+            }
+        });
+    }
+
+    /// Queues bytes that respond to no request in flight.
+    pub(crate) fn send_unasked(&mut self, id: ConnectionId, write: impl FnOnce(&mut Vec<u8>)) {
+        if let Some(connection) = self.get(id) {
+            write(connection.outbox.open());
+            self.schedule_flush(id);
+        }
+    }
+
+    /// Writes queued output without blocking.
+    pub(crate) fn flush(&mut self) {
+        for index in 0..self.dirty.len() {
+            let id = self.dirty[index];
+            self.flush_one(id);
+            self.count_unread(id);
+        }
+        self.dirty.clear();
+    }
+
+    /// Returns whether any output still waits for [`Io::schedule_deferred`].
+    #[inline]
+    pub(crate) fn has_deferred(&mut self) -> bool {
+        self.later.retain(|id| {
+            id.find(&mut self.connections).is_some_and(|connection| {
+                connection.is_later = connection.has_output();
+                connection.is_later
+            })
+        });
+        !self.later.is_empty()
+    }
+
+    /// Includes all deferred output in the next flush.
+    pub(crate) fn schedule_deferred(&mut self) {
+        for id in std::mem::take(&mut self.later) {
+            if let Some(connection) = self.get(id) {
+                connection.is_later = false;
+                if connection.has_output() {
+                    self.schedule_flush(id);
+                }
+            }
+        }
+    }
+
+    /// Suspends writes to a connection until [`Io::unblock`].
+    pub(crate) fn block(&mut self, id: ConnectionId) {
+        if let Some(connection) = self.get(id) {
+            connection.is_held = true;
+        }
+    }
+
+    /// Writes what a connection has queued, and then suspends it.
+    pub(crate) fn flush_and_block(&mut self, id: ConnectionId) {
+        self.flush_one(id);
+        self.block(id);
+    }
+
+    /// Resumes writes to a connection.
+    pub(crate) fn unblock(&mut self, id: ConnectionId) {
+        if let Some(connection) = self.get(id) {
+            connection.is_held = false;
+            self.schedule_flush(id);
+        }
+    }
+
+    fn flush_one(&mut self, id: ConnectionId) {
+        let Some(connection) = self.get(id) else { return };
+        connection.is_dirty = false;
+        if connection.is_blocked || connection.is_held {
+            return;
+        }
+        match connection.write_output() {
+            Ok(()) => {}
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                connection.is_blocked = true;
+                return;
+            }
+            Err(error) => {
+                debug!(%error, "cannot write to a connection");
+                if connection.link.is_none() {
+                    return self.close(id);
+                }
+                // The reading side still receives the peer's last messages, and then sees the end of the stream.
+                connection.outbox = Outbox::default();
+                connection.shut_down(Shutdown::Both);
+            }
+        }
+        if std::mem::take(&mut connection.is_paused) {
+            self.wake(id);
+        }
+    }
+
+    /// Adds what the protocol does not know to a status, and removes what the client may not see. `None` if nothing changes.
+    #[cold]
+    fn adjust_response(&mut self, token: Token, body: &ResponseBody) -> Option<ResponseBody> {
+        let id = ConnectionId::from_token(token);
+        let is_visitor = self.get(id)?.visitor.is_some();
+        let extended = if let ResponseBody::Status(text) = body { self.extend_status(text, is_visitor) } else { None };
+        self.get(id)?.access.adjust_response(token.request, extended.as_ref().unwrap_or(body)).or(extended)
+    }
+
+    /// The names are those of the fields of [`crate::status::ServerStatus`].
+    fn extend_status(&self, text: &str, is_visitor: bool) -> Option<ResponseBody> {
+        let mut text = with_field(text, "memory", &MemoryUsage::measure())?;
+        if let Some(registry) = &self.gateways {
+            text = with_field(&text, "gateways", &registry.entries())?;
+        }
+        if let Some(placement) = &self.placement {
+            text = with_field(&text, "placement", &*placement.borrow())?;
+        }
+        if is_visitor {
+            text = with_field(&text, "reached_connections_max", &self.limits.connections_max)?;
+        }
+        Some(ResponseBody::Status(text))
+    }
+
+    /// Closes a link whose outbox exceeds its limit. Lost messages are retransmitted on the next connection.
+    fn check_link(&mut self, to: ServerId, id: ConnectionId) {
+        let bytes_max = self.limits.outbox_bytes_max;
+        if let Some(connection) = self.get(id)
+            && connection.outbox.len() > bytes_max
+            && !connection.is_closing
+        {
+            debug!(server = %to, bytes = connection.outbox.len(), "the link's outbox is full; reconnecting");
+            self.close(id);
+        }
+    }
+
+    /// Queues the response to a request.
+    #[inline]
+    pub(super) fn respond(&mut self, token: Token, body: &ResponseBody, value: &[u8]) {
+        let id = ConnectionId::from_token(token);
+        if let Some(refusal) = self.unread.refuse_answer(body, value.len()) {
+            return self.respond(token, &refusal, &[]);
+        }
+        let Some(connection) = id.find(&mut self.connections) else { return };
+        self.recorder.record_response(&mut connection.starts, token.request, body, value.len());
+        connection.access.end_request(token.request);
+        let under_way = connection.under_way.min(1);
+        connection.under_way -= under_way;
+        let out = connection.outbox.open();
+        if connection.ordered.next_id().is_some() {
+            connection.ordered.add(token.request, body, out);
+        } else if token.request == JSON_REQUEST {
+            json::response(body, value, out);
+        } else {
+            frame::encode_response(token.request, body, value.len(), out);
+            connection.write_through(value);
+        }
+        self.under_way -= under_way;
+        connection.schedule_flush(&mut self.dirty, &mut self.unread);
+    }
+}
+
+impl<M: Wire> Effects<M> for Io {
+    fn send(&mut self, to: ServerId, message: &M) {
+        self.broadcast(&[to], message);
+    }
+
+    fn broadcast(&mut self, to: &[ServerId], message: &M) {
+        self.queue_message(to, message, Self::schedule_flush);
+    }
+
+    fn broadcast_later(&mut self, to: &[ServerId], message: &M) {
+        self.queue_message(to, message, Self::defer_flush);
+    }
+
+    fn send_out_of_band(&mut self, to: ServerId, message: &M) {
+        let Some(main) = self.link(to) else { return };
+        let Some(link) = self.get(main).and_then(|connection| connection.link.clone()) else { return };
+        let id = link.out_of_band.connection_or(main, self);
+        let Some(connection) = self.get(id).filter(|connection| !connection.is_closing) else { return };
+        frame::encode_head(FrameKind::Peer, 0, message, message.tail().len(), connection.outbox.open());
+        connection.outbox.push(message.tail());
+        self.schedule_flush(id);
+        self.check_link(to, id);
+    }
+
+    fn reply(&mut self, token: Token, body: &ResponseBody, value: &[u8]) {
+        if matches!(body, ResponseBody::Status(_) | ResponseBody::Notices { .. } | ResponseBody::Conflict { .. })
+            && let Some(adjusted) = self.adjust_response(token, body)
+        {
+            return self.respond(token, &adjusted, &[]);
+        }
+        self.respond(token, body, value);
+    }
+
+    fn reply_owned(&mut self, token: Token, body: &ResponseBody, values: Vec<Vec<u8>>, permit: Option<LargeResponse>) {
+        let id = ConnectionId::from_token(token);
+        if self.get(id).is_some_and(|connection| connection.ordered.next_id().is_some()) {
+            // The response to a write has no values.
+            return self.respond(token, body, &[]);
+        }
+        let value_bytes = values.iter().map(Vec::len).sum();
+        if let Some(refusal) = self.unread.refuse_answer(body, value_bytes).filter(|_| permit.is_none()) {
+            return self.respond(token, &refusal, &[]);
+        }
+        let Some(connection) = id.find(&mut self.connections) else { return };
+        self.recorder.record_response(&mut connection.starts, token.request, body, value_bytes);
+        connection.access.end_request(token.request);
+        let under_way = connection.under_way.min(1);
+        connection.under_way -= under_way;
+        let values: Vec<Bytes> = values.into_iter().map(Bytes::from).collect();
+        let (pieces, encoded_bytes) = if token.request == JSON_REQUEST {
+            json::response_pieces(body, &values)
+        } else {
+            frame::encode_response(token.request, body, value_bytes, connection.outbox.open());
+            (values.into_iter().map(Piece::Ready).collect(), value_bytes)
+        };
+        connection.outbox.push_response(pieces, encoded_bytes, value_bytes, permit);
+        self.under_way -= under_way;
+        self.schedule_flush(id);
+    }
+
+    fn permit_large_response(&mut self) -> Option<LargeResponse> {
+        LargeResponse::try_acquire()
     }
 }

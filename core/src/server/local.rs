@@ -1,6 +1,6 @@
 //! What a server does for those who ask about its own store, beside its protocol and without the protocol's knowledge.
 
-use super::{State, operation::Operation, supervisor::assert_invariants};
+use super::{State, metrics::Operation, supervisor::assert_invariants};
 use crate::{
     admission::refuse_range,
     error::ErrorCode,
@@ -41,7 +41,8 @@ impl<P: Protocol> State<P> {
         io.record_start(token, Operation::of_local(&question), now);
         let answer = match &question {
             Local::Metrics { history_since_s } => {
-                serde_json::to_string(&io.metrics(*history_since_s)).ok().map(ResponseBody::Status)
+                let metrics = io.recorder.metrics(&io.offloaded, io.open_connections(), *history_since_s);
+                serde_json::to_string(&metrics).ok().map(ResponseBody::Status)
             }
             Local::Watch { prefix, .. } => refuse_range("prefix", prefix),
             _ => None,

@@ -4,11 +4,13 @@
 //! protocol, and writes one batch to each connection. So batches grow with the load, without a timer. Other tasks accept and dial
 //! connections, and tick. Whatever comes from other threads arrives in the *command queue*.
 
+mod backpressure;
 mod commands;
 mod connection;
 mod control;
 mod faults;
 mod files;
+mod handler;
 mod inbox;
 mod io;
 mod lease_wait;
@@ -16,8 +18,8 @@ mod links;
 pub(crate) mod listen;
 mod load;
 mod local;
+mod metrics;
 mod offload;
-mod operation;
 mod pipeline;
 mod poller;
 mod reach;
@@ -39,12 +41,13 @@ use std::{
 
 pub use commands::Handle;
 use commands::{Command, drain_queue};
-use connection::Reader;
+use connection::ConnectionId;
 pub use control::{ControlConnection, ControlDoor, ControlHandoff};
 use faults::Faults;
 pub use files::make_room;
+use handler::Reader;
 use inbox::SharedBuffer;
-use io::{ConnectionId, Io};
+use io::Io;
 use lease_wait::LeaseWait;
 pub use listen::{BindError, bind, bind_for};
 use load::LoadMeter;
@@ -277,7 +280,7 @@ impl<P: Protocol + 'static> Server<P> {
 
     /// Counts and times requests; see [`crate::message::Local::Metrics`].
     pub fn record_metrics(&mut self) {
-        self.io.enable_metrics();
+        self.io.recorder.enable(&self.io.offloaded);
     }
 
     /// Adds the latest value of this channel to each status.

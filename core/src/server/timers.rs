@@ -119,7 +119,7 @@ fn is_idle<P: Protocol>(state: &mut State<P>, now: Time) -> bool {
 fn expire_connections<P: Protocol>(shared: &Shared<P>) {
     let age_max_s = shared.limits.partial_age_max.as_secs() as u32;
     shared.with_io(|io| {
-        io.sample_metrics();
+        io.recorder.sample(&io.offloaded);
         io.look_after_unread();
         io.close_unauthenticated();
         io.review_visitors();

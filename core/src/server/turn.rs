@@ -6,7 +6,7 @@ use std::{future::poll_fn, rc::Rc, task::Poll, time::Duration};
 
 use tokio::task::yield_now;
 
-use super::{Shared, State, connection, poller::Poller, supervisor::assert_invariants};
+use super::{Shared, State, connection, handler, poller::Poller, supervisor::assert_invariants};
 use crate::{
     protocol::{Effects, Protocol},
     time::Time,
@@ -69,7 +69,7 @@ fn serve_ready<P: Protocol>(shared: &Shared<P>, state: &mut State<P>) -> Option<
     let mut began = None;
     for _ in 0..state.io.ready.len() {
         let Some(id) = state.io.ready.pop_front() else { break };
-        let Some(now) = connection::serve(shared, state, id) else { continue };
+        let Some(now) = handler::serve(shared, state, id) else { continue };
         if now.since(*began.get_or_insert(now)) >= TURN_MAX || state.lease_wait.is_waiting {
             break;
         }
@@ -91,7 +91,7 @@ pub(super) fn end_turn<P: Protocol + 'static>(shared: &Rc<Shared<P>>, now: Time)
     }
     io.flush();
     let ended = shared.clock.now();
-    io.record_turn(ended);
+    io.recorder.record_turn(ended);
     connection::remove_closed(shared, state);
     state.turn_is_due = false;
     ended

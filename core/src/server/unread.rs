@@ -10,59 +10,68 @@
 //!
 //! Links to other servers do not count, and nothing here holds them up.
 
-use std::time::Duration;
-
-use rustix::net::sockopt;
-use tracing::warn;
-
-use super::io::{ConnectionId, Io};
-use crate::{error::ErrorCode, message::ResponseBody, outbox::Outbox};
+use super::{Limits, connection::Connection};
+use crate::{
+    error::ErrorCode,
+    memory::{Consumer, Gauge},
+    message::ResponseBody,
+};
 
 /// A client that has taken nothing for so many seconds has stopped reading. One on a thin line takes something more often.
-const STALLED_S: u32 = 10;
+pub(super) const STALLED_S: u32 = 10;
 
 /// Answers up to this length are never refused: a connection has at most one of them more than the limit allows.
 const SMALL_ANSWER_BYTES: usize = 16 << 10;
 
-/// The most unanswered requests of all clients together, as a multiple of what one connection may have. Beyond it each
-/// connection gets an equal share.
-const UNDER_WAY_CONNECTIONS: usize = 64;
+/// The memory of the responses that clients have not read.
+#[derive(Debug)]
+pub(super) struct Unread {
+    /// The sum of [`Connection::unread_bytes`].
+    bytes: usize,
+    bytes_max: usize,
+    outbox_bytes_max: usize,
+    gauge: Gauge,
+}
 
-impl Io {
-    fn is_crowded(&self) -> bool {
-        self.unread_bytes > self.limits.unread_bytes_max / 2
+impl Unread {
+    pub(super) fn new(limits: &Limits) -> Self {
+        let gauge = Gauge::new(Consumer::Responses);
+        Self { bytes: 0, bytes_max: limits.unread_bytes_max, outbox_bytes_max: limits.outbox_bytes_max, gauge }
+    }
+
+    /// Updates a connection's part.
+    #[inline]
+    pub(super) fn count(&mut self, connection: &mut Connection) {
+        let bytes =
+            if connection.link.is_some() { 0 } else { connection.outbox.held_bytes() + connection.unsent_bytes() };
+        self.bytes = self.bytes + bytes - std::mem::replace(&mut connection.unread_bytes, bytes);
+    }
+
+    /// Subtracts the part of a connection that is gone.
+    pub(super) fn remove(&mut self, connection: &Connection) {
+        self.bytes -= connection.unread_bytes;
+    }
+
+    /// Updates what the status says of the responses.
+    pub(super) fn update_gauge(&mut self) {
+        self.gauge.set(self.bytes as u64);
+    }
+
+    /// Returns whether so little waits that no connection can be over its limit.
+    #[inline]
+    pub(super) fn is_little(&self) -> bool {
+        self.bytes <= self.outbox_bytes_max.min(self.bytes_max / 2)
+    }
+
+    #[inline]
+    pub(super) fn is_crowded(&self) -> bool {
+        self.bytes > self.bytes_max / 2
     }
 
     /// How many bytes may wait for one connection before it is not read from.
     #[inline]
     pub(super) fn outbox_bytes_max(&self) -> usize {
-        if self.is_crowded() { 0 } else { self.limits.outbox_bytes_max }
-    }
-
-    /// How many unanswered requests one connection may have before it is not read from.
-    #[inline]
-    pub(super) fn under_way_max(&self) -> usize {
-        let (one, all) =
-            (self.limits.requests_under_way_max, self.limits.requests_under_way_max * UNDER_WAY_CONNECTIONS);
-        if self.under_way < all { one } else { (all / self.open.max(1)).clamp(1, one) }
-    }
-
-    /// Whether so much waits for a client that its next request has to wait. Cheap while little waits for all together.
-    #[inline]
-    pub(crate) fn is_full(&mut self, id: ConnectionId) -> bool {
-        if self.unread_bytes <= self.limits.outbox_bytes_max.min(self.limits.unread_bytes_max / 2) {
-            return false;
-        }
-        let bytes_max = self.outbox_bytes_max();
-        self.get(id).is_some_and(|connection| connection.link.is_none() && connection.outbox.len() > bytes_max)
-    }
-
-    /// Keeps count of what waits for a client.
-    #[inline]
-    pub(super) fn count_unread(&mut self, id: ConnectionId) {
-        if let Some(connection) = id.find(&mut self.connections) {
-            connection.count_unread(&mut self.unread_bytes);
-        }
+        if self.is_crowded() { 0 } else { self.outbox_bytes_max }
     }
 
     /// What a client is told instead of an answer for which there is no room. Outcomes of writes are short, so that they are
@@ -74,7 +83,7 @@ impl Io {
             ResponseBody::Status(text) => text.len(),
             _ => value_bytes,
         };
-        let (waiting, bytes_max) = (self.unread_bytes, self.limits.unread_bytes_max);
+        let (waiting, bytes_max) = (self.bytes, self.bytes_max);
         (bytes > SMALL_ANSWER_BYTES && waiting > 0 && waiting + bytes > bytes_max).then(|| self.too_much_unread())
     }
 
@@ -83,55 +92,8 @@ impl Io {
         let text = format!(
             "the server has {} bytes of responses that clients have not read; the limit is {} ([limits] unread_bytes_max). \
              Retry later",
-            self.unread_bytes, self.limits.unread_bytes_max
+            self.bytes, self.bytes_max
         );
         ResponseBody::error(ErrorCode::Overloaded, text)
-    }
-
-    /// Once a second: gives back what idle connections keep, and closes clients that have stopped reading where others need
-    /// the room.
-    pub(crate) fn look_after_unread(&mut self) {
-        self.update_memory_gauges();
-        for connection in self.connections.iter_mut().flatten() {
-            connection.outbox.trim();
-            connection.tls.iter_mut().for_each(|tls| tls.trim());
-            connection.unread_age_s = if connection.has_output() { connection.unread_age_s + 1 } else { 0 };
-        }
-        let holds_permit = |io: &mut Self, id| io.get(id).is_some_and(|one| one.outbox.has_permit());
-        if !self.is_crowded() && !self.connections.iter().flatten().any(|one| one.outbox.has_permit()) {
-            return;
-        }
-        let ids = self.ids().into_iter();
-        let with_bytes = ids.filter_map(|id| self.get(id).map(|one| (one.unread_bytes, one.unread_age_s, id)));
-        let mut stalled: Vec<_> = with_bytes.filter(|(bytes, age_s, _)| *bytes > 0 && *age_s > STALLED_S).collect();
-        stalled.sort_unstable_by_key(|(bytes, ..)| *bytes);
-        let mut closed = (0, 0);
-        while let Some((bytes, _, id)) = stalled.pop() {
-            // Other large responses wait for the permit.
-            if !self.is_crowded() && !holds_permit(self, id) {
-                continue;
-            }
-            self.abort(id);
-            closed = (closed.0 + 1, closed.1 + bytes);
-        }
-        if closed.0 > 0 {
-            warn!(
-                connections = closed.0,
-                bytes = closed.1,
-                "closed clients that have read nothing for {STALLED_S} s: unread responses exceed half of [limits] \
-                 unread_bytes_max, or the memory budget"
-            );
-        }
-    }
-
-    /// Closes a connection and drops what waits for it, here and in the system.
-    fn abort(&mut self, id: ConnectionId) {
-        if let Some(connection) = self.get(id) {
-            connection.outbox = Outbox::default();
-            // Without it the system would go on to offer the client what it does not read.
-            let _ = connection.socket.as_ref().map(|socket| sockopt::set_socket_linger(socket, Some(Duration::ZERO)));
-            self.count_unread(id);
-            self.close(id);
-        }
     }
 }

@@ -7,6 +7,7 @@ use rustls::server::Acceptor;
 use tokio::{net::TcpStream, task::yield_now, time::timeout};
 use tracing::warn;
 
+use super::Connection;
 use super::{Reader, establish};
 use crate::{
     message::{
@@ -24,7 +25,6 @@ use crate::{
     server::{
         ConnectionId, ControlConnection, Shared,
         files::{FOR_SERVERS, keep_alive},
-        io::Connection,
         log_end,
     },
 };

@@ -34,16 +34,12 @@ impl OutOfBand {
     fn open_connection(&self, io: &mut Io) -> Option<ConnectionId> {
         self.connection.get().filter(|id| io.get(*id).is_some_and(|connection| !connection.is_closing))
     }
-}
 
-impl Io {
-    /// Returns the connection for an out-of-band message. That is the link's own, until the second one is open.
-    pub(in crate::server) fn out_of_band_connection(&mut self, to: ServerId) -> Option<ConnectionId> {
-        let main = self.link(to)?;
-        let link = self.get(main)?.link.clone()?;
-        link.out_of_band.open_connection(self).or_else(|| {
-            link.out_of_band.is_wanted.notify_one();
-            Some(main)
+    /// Returns the connection for an out-of-band message. That is the link's `main` one, until the second one is open.
+    pub(in crate::server) fn connection_or(&self, main: ConnectionId, io: &mut Io) -> ConnectionId {
+        self.open_connection(io).unwrap_or_else(|| {
+            self.is_wanted.notify_one();
+            main
         })
     }
 }

@@ -2,16 +2,74 @@
 //!
 //! A latency runs from the start of a request's batch to the end of the turn that answers it.
 
-use super::{ConnectionId, Io};
+use super::offload::OffloadShared;
 use crate::{
     collections::Map,
     error::ErrorCode,
-    message::{Request, ResponseBody},
+    message::{Local, ObjectRequest, Request, RequestBody, ResponseBody},
     metrics::{History, OperationMetrics, RequestMetrics, Traffic},
-    protocol::Token,
-    server::operation::Operation,
     time::{Clock, Time},
 };
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Operation {
+    Get,
+    GetMany,
+    GetChunk,
+    Set,
+    SetMany,
+    SetChunk,
+    Delete,
+    List,
+    Watch,
+    Status,
+    /// Logins, write buffers, holds on uploads, and requests that were refused before they were decoded.
+    Other,
+}
+
+impl Operation {
+    /// The names, in the order of the variants.
+    pub(super) const NAMES: [&str; 11] =
+        ["get", "get_many", "get_chunk", "set", "set_many", "set_chunk", "delete", "list", "watch", "status", "other"];
+    pub(super) const READS: [Self; 3] = [Self::Get, Self::GetMany, Self::GetChunk];
+    pub(super) const WRITES: [Self; 4] = [Self::Set, Self::SetMany, Self::SetChunk, Self::Delete];
+
+    #[inline]
+    pub(super) fn of(request: &RequestBody) -> Self {
+        match request {
+            // Clients probe a slow server with this.
+            RequestBody::Get { key } if key.is_empty() => Self::Status,
+            RequestBody::Get { .. } => Self::Get,
+            RequestBody::Set { .. } => Self::Set,
+            RequestBody::Delete { .. } => Self::Delete,
+            RequestBody::List(_) => Self::List,
+            RequestBody::GetMany { .. } => Self::GetMany,
+            RequestBody::SetMany { .. } => Self::SetMany,
+            RequestBody::Status => Self::Status,
+            RequestBody::Object(request) => match **request {
+                ObjectRequest::Put { .. } => Self::Set,
+                ObjectRequest::PutChunk { .. } => Self::SetChunk,
+                ObjectRequest::Hold { .. } | ObjectRequest::CheckSpace { .. } | ObjectRequest::SetGuard { .. } => {
+                    Self::Other
+                }
+                ObjectRequest::Time | ObjectRequest::TestWrite { .. } | ObjectRequest::Scrub { .. } => Self::Status,
+                ObjectRequest::Read { .. } => Self::Get,
+                ObjectRequest::ReadChunk { .. } => Self::GetChunk,
+                ObjectRequest::DeletePrefix { .. } | ObjectRequest::DeleteByRules { .. } => Self::Delete,
+            },
+        }
+    }
+
+    pub(super) fn of_local(request: &Local) -> Self {
+        match request {
+            Local::Seal { .. } => Self::Set,
+            Local::SealChunk { .. } => Self::SetChunk,
+            Local::Watch { .. } => Self::Watch,
+            Local::Capacity | Local::Metrics { .. } => Self::Status,
+            Local::Create { .. } | Local::CreateChunk { .. } | Local::Abort { .. } => Self::Other,
+        }
+    }
+}
 
 type Totals = [OperationMetrics; Operation::NAMES.len()];
 
@@ -35,7 +93,7 @@ impl Starts {
     }
 
     #[inline]
-    fn insert(&mut self, id: u64, start: Start, in_flight: usize) {
+    pub(super) fn insert(&mut self, id: u64, start: Start, in_flight: usize) {
         match self.slot(id) {
             Some(slot @ None) => *slot = Some((id, start)),
             _ => self.insert_in_overflow(id, start, in_flight),
@@ -67,78 +125,77 @@ pub(super) struct Recorder {
     history: History,
 }
 
-impl Io {
-    pub(in crate::server) fn enable_metrics(&mut self) {
-        self.recorder.is_enabled = true;
-        self.offloaded.reader_metrics.lock().get_or_insert_default();
+impl Recorder {
+    /// Starts recording, also in the reader threads.
+    pub(super) fn enable(&mut self, readers: &OffloadShared) {
+        self.is_enabled = true;
+        readers.reader_metrics.lock().get_or_insert_default();
     }
 
     #[inline]
-    pub(in crate::server) fn record_request(&mut self, token: Token, request: &Request, now: Time) {
-        if self.recorder.is_enabled {
-            let operation = Operation::of(&request.body);
-            self.recorder.totals[operation as usize].received_bytes += request.value.len() as u64;
-            self.record_start(token, operation, now);
-        }
+    pub(super) fn is_enabled(&self) -> bool {
+        self.is_enabled
     }
 
+    /// Counts a request's bytes, and returns its operation.
     #[inline]
-    pub(in crate::server) fn record_start(&mut self, token: Token, operation: Operation, now: Time) {
-        if self.recorder.is_enabled
-            && let Some(connection) = self.get(ConnectionId::from_token(token))
-        {
-            connection.starts.insert(token.request, (operation, now), connection.under_way);
-        }
+    pub(super) fn count_request(&mut self, request: &Request) -> Operation {
+        let operation = Operation::of(&request.body);
+        self.totals[operation as usize].received_bytes += request.value.len() as u64;
+        operation
     }
 
     /// Counts an error that belongs to no request id.
     pub(super) fn record_refusal(&mut self, body: &ResponseBody) {
-        if self.recorder.is_enabled {
-            self.recorder.count((Operation::Other, Clock.now()), body, 0);
+        if self.is_enabled {
+            self.count((Operation::Other, Clock.now()), body, 0);
         }
     }
 
     /// Records the latencies of this turn's responses.
     #[inline]
-    pub(in crate::server) fn record_turn(&mut self, now: Time) {
-        let Recorder { answered, totals, .. } = &mut self.recorder;
+    pub(super) fn record_turn(&mut self, now: Time) {
+        let Recorder { answered, totals, .. } = self;
         for ((operation, start), count) in answered.drain(..) {
             totals[operation as usize].latency.record(start, now, count);
         }
     }
 
     /// Extends the history. Runs once a second.
-    pub(in crate::server) fn sample_metrics(&mut self) {
-        let Some(totals) = self.totals() else { return };
+    pub(super) fn sample(&mut self, readers: &OffloadShared) {
+        let Some(totals) = self.totals(readers) else { return };
         let mut traffic = Traffic::default();
         Operation::READS.into_iter().for_each(|read| traffic.reads.add(&totals[read as usize].latency));
         Operation::WRITES.into_iter().for_each(|write| traffic.writes.add(&totals[write as usize].latency));
         traffic.errors = totals.iter().flat_map(|operation| operation.errors.values()).sum();
-        self.recorder.history.sample(Clock.unix_ms() / 1000, &traffic);
+        self.history.sample(Clock.unix_ms() / 1000, &traffic);
     }
 
     /// Returns the metrics. They have no operations if recording is off.
-    pub(in crate::server) fn metrics(&mut self, history_since_s: u64) -> RequestMetrics {
+    pub(super) fn metrics(
+        &mut self,
+        readers: &OffloadShared,
+        connections: usize,
+        history_since_s: u64,
+    ) -> RequestMetrics {
         let names = Operation::NAMES.into_iter().map(str::to_owned);
         RequestMetrics {
-            operations: names.zip(self.totals().into_iter().flatten()).collect(),
-            connections: self.open_connections() as u64,
-            history: self.recorder.history.since(history_since_s),
+            operations: names.zip(self.totals(readers).into_iter().flatten()).collect(),
+            connections: connections as u64,
+            history: self.history.since(history_since_s),
         }
     }
 
     /// Returns the totals of this thread and its reader threads.
-    fn totals(&mut self) -> Option<Totals> {
+    fn totals(&mut self, readers: &OffloadShared) -> Option<Totals> {
         self.record_turn(Clock.now());
-        let mut totals = self.recorder.totals.clone();
-        for reader in self.offloaded.reader_metrics.lock().as_ref()? {
+        let mut totals = self.totals.clone();
+        for reader in readers.reader_metrics.lock().as_ref()? {
             totals[Operation::Get as usize].add(&reader.lock());
         }
         Some(totals)
     }
-}
 
-impl Recorder {
     #[inline]
     pub(super) fn record_response(&mut self, starts: &mut Starts, id: u64, body: &ResponseBody, value_bytes: usize) {
         if self.is_enabled {
