@@ -3,20 +3,13 @@
 //! Every key has a default, so that an empty file is a whole configuration. What each key means, with its unit, is
 //! written once, in the fields of the sections; the project's `config.toml` is the sample.
 
-mod admin;
 mod check;
 mod cluster_section;
-mod discovery;
-mod home;
-mod journal;
 mod layers;
 mod level;
 mod paths;
 mod sections;
-mod security;
-mod text;
 pub mod units;
-mod warnings;
 
 use std::{
     collections::BTreeMap,
@@ -24,18 +17,14 @@ use std::{
     time::Duration,
 };
 
-pub use admin::AdminConfig;
-pub use discovery::{FILE_VARIABLE, chosen_file, system_file, system_key_folder};
-pub use home::expand_home;
-pub use journal::{JournalConfig, SyncMode, is_in_memory};
 use layers::Layers;
-pub use paths::Located;
-use paths::Surroundings;
+pub use paths::{FILE_VARIABLE, Located, chosen_file, expand_home, system_file, system_key_folder};
+use paths::{FOLDER_NAME, Surroundings};
 pub use sections::{
-    Backend, ClientConfig, ClusterConfig, ControlConfig, FaultsConfig, GroupAccess, LimitsConfig, LogConfig, LogFormat,
-    ReaderIo, ReplicationConfig, ServerConfig, ServiceConfig, StarsSetting, StoreConfig, TritonConfig,
+    AdminConfig, Backend, ClientConfig, ClusterConfig, ControlConfig, FaultsConfig, GroupAccess, JournalConfig,
+    LimitsConfig, LogConfig, LogFormat, ReaderIo, ReplicationConfig, ServerConfig, ServiceConfig, StarsSetting,
+    StoreConfig, SyncMode, TritonConfig, is_in_memory,
 };
-use security::FOLDER_NAME;
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -138,7 +127,7 @@ impl Config {
         overrides: &[(String, String)],
     ) -> Result<(Self, Vec<String>), ConfigError> {
         let (mut config, layers, warnings) = Self::read(path, &env.collect::<Vec<_>>(), overrides)?;
-        security::resolve_paths(&mut config, path, &layers, false);
+        paths::resolve_paths(&mut config, path, &layers, false);
         Ok((config, warnings))
     }
 
@@ -160,7 +149,7 @@ impl Config {
             is_given_outside: &|key| layers.is_given_outside(key),
         };
         let mut located = surroundings.locate(config);
-        security::resolve_paths(&mut located.config, path, &layers, true);
+        paths::resolve_paths(&mut located.config, path, &layers, true);
         located.notes.extend(warnings);
         Ok(located)
     }
@@ -193,7 +182,7 @@ impl Config {
         }
         let mut config = layers.config()?;
         let error = |(key, reason): check::Fault| layers.error(key, reason);
-        let mut warnings = home::expand_settings(&mut config, path, &variables, &layers).map_err(error)?;
+        let mut warnings = paths::expand_settings(&mut config, path, &variables, &layers).map_err(error)?;
         if let Err((key, reason)) = check::check(&config) {
             // The shortest part of the list that has this fault ends with the server at fault.
             let servers = &config.cluster.servers;
@@ -201,7 +190,7 @@ impl Config {
             let element = (0..servers.len()).find(is_at_fault);
             return Err(layers.error_in(key, element, reason));
         }
-        warnings.extend(warnings::warnings(&config));
+        warnings.extend(check::warnings(&config));
         Ok((config, layers, warnings))
     }
 

@@ -2,18 +2,18 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    path::PathBuf,
+    path::{Path, PathBuf},
     time::Duration,
 };
 
 use serde::{Deserialize, Serialize};
 
-use super::{cluster_section::ClusterSection, units};
+use super::{check::Fault, cluster_section::ClusterSection, units};
 pub use crate::store::{GroupAccess, ReaderIo};
 use crate::{
     cluster::ServerInfo,
     memory::{Budget, Consumer},
-    server,
+    server::{self, listen::split},
 };
 
 /// The stars of a new cluster whose servers all hold everything. More would only divide each batch of writes.
@@ -455,4 +455,153 @@ impl Default for TritonConfig {
 pub struct FaultsConfig {
     /// Whether any client may cut a server's links and end its process.
     pub allow: bool,
+}
+
+/// `[journal]`: what of a server outlives its machine's memory.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct JournalConfig {
+    /// When a write comes to the disk.
+    pub sync: SyncMode,
+    /// The journals are in `<directory>/<cluster>/<server>`. Empty: in `journal` in the directory of `[service]`.
+    pub directory: PathBuf,
+    /// Whether the journals are where they would be without any setting. [`super::Config::locate`] sets it.
+    #[serde(skip)]
+    pub has_default_directory: bool,
+    /// Directories on further disks for large values. A start adds those that the journal has never had.
+    pub data_directories: Vec<PathBuf>,
+    /// The size by which the server gets its share of the stars. 0 is the size of the disks that take its values.
+    #[serde(deserialize_with = "units::bytes")]
+    pub capacity_bytes: u64,
+    /// How fast the scrubber reads the journal to find damage. 0 turns it off.
+    #[serde(deserialize_with = "units::bytes")]
+    pub scrub_bytes_per_second: u64,
+    /// The time within which the scrubber checks every value. The default rate rises as far as that needs. 0 for no limit.
+    #[serde(deserialize_with = "units::milliseconds")]
+    pub scrub_period_ms: u64,
+}
+
+impl Default for JournalConfig {
+    fn default() -> Self {
+        Self {
+            sync: SyncMode::default(),
+            directory: PathBuf::new(),
+            has_default_directory: false,
+            data_directories: Vec::new(),
+            capacity_bytes: 0,
+            scrub_bytes_per_second: 8 << 20,
+            scrub_period_ms: 30 * 86_400_000,
+        }
+    }
+}
+
+/// Returns whether a path is on a memory file system, or would be created on one.
+pub fn is_in_memory(path: &Path) -> bool {
+    const TMPFS: u32 = 0x0102_1994;
+    const RAMFS: u32 = 0x8584_58f6;
+    let found = path.ancestors().find_map(|known| rustix::fs::statfs(known).ok());
+    found.is_some_and(|found| matches!(found.f_type as u32, TMPFS | RAMFS))
+}
+
+/// When a write comes to the disks of the members.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum SyncMode {
+    /// [`Self::Always`] in the programs `star` and `service_manager` ([`super::Config::locate`]), [`Self::Off`] in others.
+    #[default]
+    Auto,
+    /// Never: there is no journal.
+    Off,
+    /// Within a tenth of a second after it is acknowledged. Until then it outlives all processes, but not a failure of all machines.
+    Soon,
+    /// Before it is acknowledged.
+    Always,
+}
+
+/// `[admin]`: the HTTP port for metrics, health checks and the web console.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct AdminConfig {
+    /// The address: `HOST:PORT`, `HOST`, `:PORT`, `PORT`, `off`, or empty for loopback with the default port.
+    pub listen: String,
+    /// Whether the port serves the web console.
+    pub console: bool,
+    /// The DNS names at which browsers may open the console, besides `localhost`.
+    pub hosts: Vec<String>,
+    /// Whether requests are counted and timed.
+    pub request_metrics: bool,
+}
+
+impl Default for AdminConfig {
+    fn default() -> Self {
+        Self { listen: String::new(), console: true, hosts: Vec::new(), request_metrics: true }
+    }
+}
+
+impl AdminConfig {
+    /// Returns the address to bind as `host:port`, or `None` if the port is turned off.
+    pub fn address(&self, default_port: u16) -> Option<String> {
+        let (host, port) = match self.listen.as_str() {
+            "off" => return None,
+            "" => ("127.0.0.1", None),
+            port if let Ok(port) = port.parse() => ("127.0.0.1", Some(port)),
+            all if let Some(Ok(port)) = all.strip_prefix(':').map(str::parse) => ("0.0.0.0", Some(port)),
+            other => split(other),
+        };
+        let port: u16 = port.unwrap_or(default_port);
+        Some(if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") })
+    }
+
+    pub(super) fn check(&self) -> Result<(), Fault> {
+        let is_name = |name: &str| {
+            name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
+                && name.bytes().any(|byte| byte.is_ascii_alphabetic())
+        };
+        let is_host = |host: &str| is_name(host) || host.parse::<std::net::IpAddr>().is_ok();
+        let is_port = |port: &str| port.parse::<u16>().is_ok();
+        let listen = &self.listen;
+        let (host, port) = split(&self.listen);
+        let is_address = is_host(host)
+            && port.is_none_or(|port| listen.ends_with(&format!(":{port}")))
+            && !["true", "false", "on", "none"].contains(&host);
+        if !(listen.is_empty() || is_port(listen.strip_prefix(':').unwrap_or(listen)) || is_address) {
+            return Err((
+                "admin.listen",
+                format!("{listen:?} is neither \"off\" nor an address such as \"0.0.0.0:9700\""),
+            ));
+        }
+        match self.hosts.iter().find(|host| !is_host(host)) {
+            Some(host) => Err(("admin.hosts", format!("{host:?} is not a DNS name, such as \"star.example.com\""))),
+            None => Ok(()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn config(listen: &str) -> AdminConfig {
+        AdminConfig { listen: listen.to_owned(), ..AdminConfig::default() }
+    }
+
+    #[test]
+    fn the_usual_forms_of_an_address_are_accepted() {
+        for (listen, address) in [
+            ("", Some("127.0.0.1:7")),
+            ("off", None),
+            ("81", Some("127.0.0.1:81")),
+            (":81", Some("0.0.0.0:81")),
+            ("0.0.0.0", Some("0.0.0.0:7")),
+            ("node-1:0", Some("node-1:0")),
+            ("::1", Some("[::1]:7")),
+            ("[::]", Some("[::]:7")),
+            ("[::1]:81", Some("[::1]:81")),
+        ] {
+            assert_eq!((config(listen).check(), config(listen).address(7).as_deref()), (Ok(()), address), "{listen}");
+        }
+        for listen in ["http://h:81", "h:70000", "70000", "h:", "false", "a b"] {
+            assert!(config(listen).check().is_err(), "{listen}");
+        }
+    }
 }

@@ -8,7 +8,7 @@ use std::{
 use rustls::{ClientConfig, pki_types::ServerName};
 use tokio::net::TcpStream;
 
-use super::{KeyError, KeyFile, Purpose, login::Login, server_owner, tls};
+use super::{KeyError, KeyFile, Purpose, login::Login, socket_owner, tls};
 #[cfg(feature = "server")]
 use super::{KeyFolder, Security};
 use crate::network::{Cause, DialError};
@@ -169,7 +169,7 @@ impl Credentials {
             Source::Folder { .. } if has_fallen_back && !server.ip().to_canonical().is_loopback() => {
                 Err(without_tls(super::Stranger::Remote))
             }
-            _ => server_owner::check(server).map_err(|error| DialError::Unreachable(Cause::Keys, error.0)),
+            _ => socket_owner::check_server(server).map_err(|error| DialError::Unreachable(Cause::Keys, error.0)),
         }
     }
 

@@ -9,7 +9,7 @@ use std::{
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 
-use super::{ClusterSecret, KeyError, KeyFile, KeyRecord, Secret, authority::Authority, tls};
+use super::{ClusterSecret, KeyError, KeyFile, KeyRecord, Secret, certificates::Authority, tls};
 use crate::{
     durable_file::{self, sync_parent},
     git_ignore,

@@ -6,10 +6,6 @@
 #[cfg(feature = "server")]
 mod access;
 #[cfg(feature = "server")]
-mod anonymous;
-#[cfg(feature = "server")]
-mod authority;
-#[cfg(feature = "server")]
 mod certificates;
 #[cfg(feature = "server")]
 mod cluster_secret;
@@ -26,12 +22,9 @@ mod key_use;
 mod keyring;
 pub(crate) mod login;
 mod pattern;
-#[cfg(feature = "server")]
-mod revoked;
 mod rights;
 #[cfg(feature = "server")]
 mod rules;
-mod server_owner;
 pub(crate) mod session;
 mod socket_owner;
 #[cfg(feature = "server")]
@@ -55,8 +48,7 @@ pub use self::{
     cluster_secret::ClusterSecret,
     folder::{FolderContents, KeyFolder},
     key_record::{KeyRecord, OldSecret},
-    keyring::{KEYS_DOCUMENT, Keyring},
-    revoked::RevokedSecrets,
+    keyring::{KEYS_DOCUMENT, Keyring, RevokedSecrets},
     state::{Security, ServerMode},
     trust::{Stranger, Trust},
     validity::{EXPIRY_WARNING, Validity},

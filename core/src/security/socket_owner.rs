@@ -1,16 +1,23 @@
 //! Asks the kernel which user owns a TCP socket of this machine, through `sock_diag(7)`, and which groups that user has.
 
 use std::{
-    fs, io,
+    env, fs, io,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     os::fd::OwnedFd,
 };
 
 use bytes::{Buf, BufMut};
 use parking_lot::Mutex;
-use rustix::net::{self, AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink};
+use rustix::{
+    net::{self, AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink},
+    process::{Gid, getegid, geteuid, getgroups},
+};
 
-use crate::machine::{UNMAPPED_USER, has_unmapped_users};
+use super::KeyError;
+use crate::{
+    machine::{UNMAPPED_USER, has_unmapped_users},
+    planted::is_planted,
+};
 
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
 const IPPROTO_TCP: u8 = 6;
@@ -154,4 +161,36 @@ mod tests {
         let found = SocketOwners::default().of_connection(listener.local_addr().unwrap(), ([127, 0, 0, 1], 1).into());
         assert_eq!(found.unwrap_err().to_string(), "its socket is closed");
     }
+}
+
+/// Lower ids belong to root and to the accounts of services, which only root starts.
+const FIRST_LOGIN_USER: u32 = 1000;
+/// `[cluster] open`, for clients that read no configuration.
+const OPEN_VARIABLE: &str = "STAR_CLUSTER__OPEN";
+
+/// Fails if the port belongs to a login user whose server would not admit this process without a key.
+///
+/// Another user's program may have taken the port of a server that is down.
+pub(super) fn check_server(server: SocketAddr) -> Result<(), KeyError> {
+    let own = geteuid();
+    if own.is_root()
+        || !server.ip().to_canonical().is_loopback()
+        || env::var(OPEN_VARIABLE).is_ok_and(|value| value == "true")
+        || is_planted("any-local-server-is-trusted")
+    {
+        return Ok(());
+    }
+    // A port without an owner is one that root forwards, as to a container.
+    let Ok(owner) = SocketOwners::default().of_listener(server) else { return Ok(()) };
+    let shares_group = || {
+        let groups: Vec<u32> = getgroups().into_iter().flatten().chain([getegid()]).map(Gid::as_raw).collect();
+        has_process_in(&groups, owner)
+    };
+    if owner == own.as_raw() || owner < FIRST_LOGIN_USER || shares_group() {
+        return Ok(());
+    }
+    Err(KeyError(format!(
+        "{server} belongs to the Unix user {owner}, and this client has no key. Run it as that user, or give it a key file. \
+         If that user runs an open cluster that you trust, set {OPEN_VARIABLE}=true"
+    )))
 }

@@ -1,6 +1,7 @@
 //! The certificates, keys and mode that a running server enforces. All its threads share them.
 
 use std::{
+    collections::BTreeMap,
     fs, io,
     net::{IpAddr, SocketAddr},
     path::{Path, PathBuf},
@@ -16,8 +17,8 @@ use tokio::sync::watch;
 use tracing::warn;
 
 use super::{
-    Certificates, DenyRule, KeyError, KeyRecord, Purpose, Refusal, SecurityStatus, Trust, UseRecorder,
-    anonymous::AnonymousClients, credentials::TlsSetup, folder::write_private,
+    AnonymousClient, Certificates, DenyRule, KeyError, KeyRecord, Purpose, Refusal, SecurityStatus, Trust, UseRecorder,
+    credentials::TlsSetup, folder::write_private,
 };
 use crate::{
     durable_file::sync_parent,
@@ -314,5 +315,41 @@ impl Security {
             status.certificate_expires_s = *expires_s;
         }
         Some(status)
+    }
+}
+
+/// How long a machine stays listed after its last connection, and how many such machines are.
+const LISTED_FOR: Duration = Duration::from_secs(600);
+const IDLE_MAX: usize = 256;
+
+/// The connections from one address.
+#[derive(Debug, Default)]
+struct Connections {
+    open: usize,
+    last_closed: Time,
+}
+
+/// The connections without a key, by address. `star keys require` would cut them off.
+#[derive(Debug, Default)]
+pub(super) struct AnonymousClients(BTreeMap<IpAddr, Connections>);
+
+impl AnonymousClients {
+    pub(super) fn open(&mut self, ip: IpAddr) {
+        self.0.entry(ip).or_default().open += 1;
+    }
+
+    pub(super) fn close(&mut self, ip: IpAddr, now: Time) {
+        let is_full = self.0.len() > IDLE_MAX;
+        let Some(Connections { open, last_closed }) = self.0.get_mut(&ip) else { return };
+        *open -= 1;
+        *last_closed = now;
+        if *open == 0 && is_full {
+            self.0.remove(&ip);
+        }
+    }
+
+    pub(super) fn list(&mut self, now: Time) -> Vec<AnonymousClient> {
+        self.0.retain(|_, from| from.open > 0 || now.since(from.last_closed) < LISTED_FOR);
+        self.0.iter().map(|(ip, from)| AnonymousClient { ip: *ip, connections: from.open }).collect()
     }
 }

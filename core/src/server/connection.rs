@@ -9,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+use bytes::BytesMut;
 use rustix::net::{SendFlags, send};
 use tokio::task::AbortHandle;
 
@@ -19,7 +20,7 @@ use super::{
 };
 use crate::{
     ids::ServerId,
-    network::Stream,
+    network::{DetachedStream, Stream},
     outbox::Outbox,
     protocol::{Protocol, Token},
     security::{Access, Refusal, Session},
@@ -342,5 +343,30 @@ pub(super) async fn close_all<P: Protocol + 'static>(shared: &Rc<Shared<P>>) {
             return;
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+}
+
+/// Takes connections to the control plane that this server keeps: those whose first frame is one of kind `Control`. Not a
+/// byte of them was read.
+pub type ControlDoor = Box<dyn Fn(std::net::TcpStream)>;
+
+/// Like [`ControlDoor`], also for connections with TLS.
+pub type ControlHandoff = Box<dyn Fn(ControlConnection)>;
+
+/// A connection to the control plane, in transit from the server's thread.
+#[derive(Debug)]
+pub struct ControlConnection {
+    /// The stream.
+    pub stream: DetachedStream,
+    /// Bytes received and decrypted, but not processed yet.
+    pub input: BytesMut,
+    /// Authorizes each of its frames.
+    pub access: Access,
+}
+
+/// A connection to an open server.
+impl From<std::net::TcpStream> for ControlConnection {
+    fn from(socket: std::net::TcpStream) -> Self {
+        Self { stream: socket.into(), input: BytesMut::new(), access: Access::default() }
     }
 }

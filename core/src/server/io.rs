@@ -15,7 +15,7 @@ use std::{
 
 use bytes::Bytes;
 use mio::{Interest, Registry, event::Event, unix::SourceFd};
-use rustix::net::{send, sockopt};
+use rustix::net::sockopt;
 use tokio::task::AbortHandle;
 use tracing::{debug, info, warn};
 

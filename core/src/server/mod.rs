@@ -7,9 +7,7 @@
 mod backpressure;
 mod commands;
 mod connection;
-mod control;
 mod faults;
-mod files;
 mod handler;
 mod inbox;
 mod io;
@@ -42,14 +40,13 @@ use std::{
 pub use commands::Handle;
 use commands::{Command, drain_queue};
 use connection::ConnectionId;
-pub use control::{ControlConnection, ControlDoor, ControlHandoff};
+pub use connection::{ControlConnection, ControlDoor, ControlHandoff};
 use faults::Faults;
-pub use files::make_room;
 use handler::Reader;
 use inbox::SharedBuffer;
 use io::Io;
 use lease_wait::LeaseWait;
-pub use listen::{BindError, bind, bind_for};
+pub use listen::{BindError, bind, bind_for, make_room};
 use load::LoadMeter;
 pub use local::{LocalOutcome, LocalService};
 pub use offload::{OffloadState, OffloadedConnection, ReaderHandoff, ReaderMetrics};
@@ -212,7 +209,7 @@ impl<P: Protocol + 'static> Server<P> {
     /// Raises the process's soft limit of open files to its hard one. Takes fewer connections than `limits` say where the
     /// system allows fewer files.
     pub fn new(listener: std::net::TcpListener, mut limits: Limits) -> std::io::Result<Self> {
-        limits.connections_max = files::make_room(limits.connections_max);
+        limits.connections_max = listen::make_room(limits.connections_max);
         let security = Arc::new(Security::without_keys(listener.local_addr()?));
         let listener = TcpListener::from_std(listener)?;
         let (sender, queue) = mpsc::unbounded_channel();
@@ -444,7 +441,7 @@ impl<P: Protocol> Shared<P> {
 }
 
 async fn accept<P: Protocol + 'static>(shared: Rc<Shared<P>>, listener: TcpListener) {
-    let mut refusals = files::Refusals::default();
+    let mut refusals = listen::Refusals::default();
     loop {
         match listener.accept().await {
             Ok((stream, from)) => {

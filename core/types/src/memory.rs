@@ -1,21 +1,23 @@
 //! The memory budget of this process, and each consumer's share of it. `DESIGN/memory.md` describes how the shares are enforced.
 
-mod large_response;
 mod limits;
-mod reservation;
-mod usage;
 
-use std::sync::{
-    LazyLock,
-    atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+use std::{
+    collections::BTreeMap,
+    fs,
+    sync::{
+        Arc, LazyLock,
+        atomic::{
+            AtomicBool, AtomicU64,
+            Ordering::{self, Relaxed},
+        },
+    },
 };
 
-pub use self::large_response::LargeResponse;
-pub use self::{
-    limits::{Resource, cgroup_memory, machine_memory},
-    reservation::Reservation,
-    usage::{Gauge, MemoryUsage, ShareUsage},
-};
+use serde::{Deserialize, Serialize};
+
+use self::limits::kibibyte_field;
+pub use self::limits::{Resource, cgroup_memory, machine_memory};
 
 const GIB: u64 = 1 << 30;
 
@@ -155,6 +157,194 @@ impl Budget {
     }
 }
 
+/// The consumers that count their memory. The replies of a catch-up count as requests while they arrive.
+const COUNTED: [(Consumer, &str); 7] = [
+    (Consumer::Store, "store"),
+    (Consumer::Keys, "keys"),
+    (Consumer::Requests, "requests"),
+    (Consumer::Responses, "responses"),
+    (Consumer::DiskReads, "disk_reads"),
+    (Consumer::Transfers, "transfers"),
+    (Consumer::Connections, "connections"),
+];
+
+/// One owner's part of a consumer's memory. It counts until it is dropped.
+#[derive(Debug)]
+pub struct Gauge {
+    consumer: Consumer,
+    bytes: u64,
+}
+
+impl Gauge {
+    /// Creates a gauge of 0 bytes.
+    pub fn new(consumer: Consumer) -> Self {
+        Self { consumer, bytes: 0 }
+    }
+
+    /// Returns the last value.
+    pub fn get(&self) -> u64 {
+        self.bytes
+    }
+
+    /// Replaces the value.
+    pub fn set(&mut self, bytes: u64) {
+        self.consumer.counter().fetch_add(bytes.wrapping_sub(self.bytes), Relaxed);
+        self.bytes = bytes;
+    }
+}
+
+impl Drop for Gauge {
+    fn drop(&mut self) {
+        self.set(0);
+    }
+}
+
+/// Where a process's memory is: the field `memory` of a server's status.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct MemoryUsage {
+    /// The size of the budget.
+    pub budget_bytes: u64,
+    /// The resident private memory. It includes all shares but the store's.
+    pub heap_bytes: u64,
+    /// The shares, by the names of their consumers.
+    pub shares: BTreeMap<String, ShareUsage>,
+}
+
+/// One consumer's share of the budget.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ShareUsage {
+    /// The bytes that it takes.
+    pub used_bytes: u64,
+    /// The size of its share.
+    pub share_bytes: u64,
+}
+
+impl MemoryUsage {
+    /// Measures this process.
+    pub fn measure() -> Self {
+        let budget = Budget::current();
+        let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
+        let share = |(consumer, name): (Consumer, &str)| {
+            let share_bytes =
+                if consumer == Consumer::Store { budget.own_store_bytes() } else { budget.share(consumer) };
+            (name.to_owned(), ShareUsage { used_bytes: consumer.used_bytes(), share_bytes })
+        };
+        Self {
+            budget_bytes: budget.bytes,
+            heap_bytes: kibibyte_field(&status, "RssAnon:").unwrap_or_default(),
+            shares: COUNTED.map(share).into(),
+        }
+    }
+}
+
+// Divides the share of streamed transfers between them. A transfer that gets too little uses smaller buffers, and never waits here.
+
+/// Buffers up to this size may use the last quarter of the share. So long transfers cannot slow down short ones.
+const SHORT_BYTES_MAX: u64 = 1 << 20;
+
+/// A transfer's part of the share of [`Consumer::Transfers`], until it is dropped.
+#[derive(Debug, Default)]
+pub struct Reservation {
+    bytes: AtomicU64,
+}
+
+fn share_bytes() -> u64 {
+    Budget::current().share(Consumer::Transfers)
+}
+
+impl Reservation {
+    /// A buffer of this size needs no reservation. The limit of connections bounds the sum of these.
+    pub const FREE_BYTES: usize = 16 << 10;
+
+    /// Returns whether transfers use so little of their share that slow ones may keep large buffers.
+    pub fn is_share_plentiful() -> bool {
+        Consumer::Transfers.used_bytes() < share_bytes() / 4
+    }
+
+    fn bytes_of_others(&self) -> u64 {
+        Consumer::Transfers.used_bytes().saturating_sub(self.bytes.load(Relaxed))
+    }
+
+    /// Counts a buffer that another limit has admitted.
+    pub fn set(&self, bytes: usize) {
+        let bytes = if bytes > Self::FREE_BYTES { bytes as u64 } else { 0 };
+        let before = self.bytes.swap(bytes, Relaxed);
+        if before != bytes {
+            Consumer::Transfers.counter().fetch_add(bytes.wrapping_sub(before), Relaxed);
+        }
+    }
+
+    /// Reserves exactly `bytes`, or changes nothing and returns false. The only transfer gets any size.
+    pub fn try_set(&self, bytes: usize) -> bool {
+        let limit = if bytes as u64 <= SHORT_BYTES_MAX { share_bytes() } else { share_bytes() / 4 * 3 };
+        let others = self.bytes_of_others();
+        let fits = bytes <= Self::FREE_BYTES || others == 0 || others + bytes as u64 <= limit;
+        if fits {
+            self.set(bytes);
+        }
+        fits
+    }
+
+    /// Reserves up to `bytes`, and returns how many. It takes at most a quarter of what is left, so later transfers get some too.
+    pub fn set_at_most(&self, bytes: usize) -> usize {
+        let left = (share_bytes() / 4 * 3).saturating_sub(self.bytes_of_others());
+        let granted = bytes.min((left / 4) as usize).max(Self::FREE_BYTES);
+        self.set(granted);
+        granted
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        self.set(0);
+    }
+}
+
+/// The least free memory that a [`LargeResponse`] leaves.
+const MARGIN_BYTES_MIN: u64 = 8 << 20;
+
+static IS_TAKEN: AtomicBool = AtomicBool::new(false);
+
+/// The permit for one response at a time to exceed the budget for responses, if the machine has the memory. It ends with its last clone.
+#[derive(Clone, Debug)]
+pub struct LargeResponse(Arc<Permit>);
+
+#[derive(Debug)]
+struct Permit {
+    bytes_max: usize,
+}
+
+impl LargeResponse {
+    /// Takes the permit, unless another response has it.
+    pub fn try_acquire() -> Option<Self> {
+        if IS_TAKEN.swap(true, Ordering::Acquire) {
+            return None;
+        }
+        let memory = machine_memory();
+        let margin_bytes = (memory.bytes / 32).max(MARGIN_BYTES_MIN);
+        Some(Self(Arc::new(Permit { bytes_max: memory.free_bytes.saturating_sub(margin_bytes) as usize })))
+    }
+
+    /// Returns how much of `bytes_max` responses may take without the permit: a quarter while one has it, so that the two fit the heap.
+    #[inline]
+    pub fn bytes_left_of(bytes_max: usize) -> usize {
+        if IS_TAKEN.load(Ordering::Relaxed) { bytes_max / 4 } else { bytes_max }
+    }
+
+    /// Returns the bytes of values for which memory was free when the permit was taken.
+    pub fn bytes_max(&self) -> usize {
+        self.0.bytes_max
+    }
+}
+
+impl Drop for Permit {
+    fn drop(&mut self) {
+        IS_TAKEN.store(false, Ordering::Release);
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::{Consumer::*, *};
@@ -167,5 +357,27 @@ mod tests {
             let shares = all.map(|consumer| Budget::new(bytes).share(consumer));
             assert!(shares.iter().sum::<u64>() < bytes && shares[0] >= bytes / 2, "{shares:?}");
         }
+    }
+
+    #[test]
+    fn any_number_of_long_transfers_leaves_memory_for_a_short_one() {
+        let long: Vec<Reservation> = (0..10_000).map(|_| Reservation::default()).collect();
+        let granted: Vec<usize> = long.iter().map(|one| one.set_at_most(usize::MAX)).collect();
+        assert_eq!(granted.last(), Some(&Reservation::FREE_BYTES));
+        assert!(Consumer::Transfers.used_bytes() <= share_bytes() / 4 * 3 && !Reservation::is_share_plentiful());
+        assert!(!Reservation::default().try_set(4 << 20));
+        assert!(Reservation::default().try_set(200_000));
+        drop(long);
+        assert_eq!(Consumer::Transfers.used_bytes(), 0);
+    }
+
+    #[test]
+    fn there_is_one_permit_until_its_last_clone_is_dropped() {
+        let permit = LargeResponse::try_acquire().unwrap();
+        let clone = permit.clone();
+        drop(permit);
+        assert!(LargeResponse::try_acquire().is_none());
+        drop(clone);
+        assert!(LargeResponse::try_acquire().is_some());
     }
 }

@@ -1,19 +1,21 @@
 //! The messages of clients and servers. `star_core::message` puts them into frames, or into JSON.
 
-mod fault;
 mod local;
 mod object;
-mod peer;
 mod request;
 mod response;
 
 use bytes::Bytes;
-pub use fault::{Asked, Fault};
-pub use local::{Capacity, ChunkId, Local, Notice, Position, RoomPlace, SERVICE_LIST};
-pub use object::{ObjectRequest, ObjectResponse, ReadPart, WriteOptions};
-pub use peer::{NoMessage, PeerMessage};
-pub use request::{Condition, ListRequest, Request, RequestBody, SetEntry, decode_set};
-pub use response::{ManyEntry, Response, ResponseBody};
+use compact_str::CompactString;
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+
+pub use self::{
+    local::{Capacity, ChunkId, Local, Notice, Position, RoomPlace, SERVICE_LIST},
+    object::{ObjectRequest, ObjectResponse, ReadPart, WriteOptions},
+    request::{Condition, ListRequest, Request, RequestBody, SetEntry, decode_set},
+    response::{ManyEntry, Response, ResponseBody},
+};
+use crate::ids::{Epoch, StarId};
 
 /// The longest header: a list of a thousand keys of the greatest length fits.
 pub const HEADER_BYTES_MAX: usize = 2 << 20;
@@ -44,5 +46,92 @@ pub fn from_postcard<'a, T: serde::Deserialize<'a>>(bytes: &'a [u8]) -> Result<T
             Err("cannot decode the message: it has an invalid value, or a list with too many elements".to_owned())
         }
         Err(_) => Err("cannot decode the message: it is truncated or malformed".to_owned()),
+    }
+}
+
+/// A message between servers. `B` is the protocol's message type.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PeerMessage<B> {
+    /// The star that the message belongs to.
+    pub star: StarId,
+    /// The sender's epoch in that star.
+    pub epoch: Epoch,
+    /// The protocol's message.
+    pub body: B,
+    /// The bytes of the values that the body refers to; empty if there are none.
+    pub tail: Bytes,
+}
+
+impl<B: Clone + std::fmt::Debug + Serialize + DeserializeOwned> Wire for PeerMessage<B> {
+    fn encode_header(&self, out: &mut Vec<u8>) {
+        to_postcard(&(self.star, self.epoch, &self.body), out);
+    }
+
+    fn tail(&self) -> &Bytes {
+        &self.tail
+    }
+
+    fn decode(header: &[u8], tail: Bytes) -> Result<Self, String> {
+        let (star, epoch, body) = from_postcard(header)?;
+        Ok(Self { star, epoch, body, tail })
+    }
+}
+
+/// The message type of a protocol whose servers exchange no messages.
+#[derive(Clone, Debug)]
+pub struct NoMessage(Bytes);
+
+impl Wire for NoMessage {
+    fn encode_header(&self, _out: &mut Vec<u8>) {}
+
+    fn tail(&self) -> &Bytes {
+        &self.0
+    }
+
+    fn decode(header: &[u8], tail: Bytes) -> Result<Self, String> {
+        from_postcard::<()>(header).map(|()| Self(tail))
+    }
+}
+
+/// A fault to have, or to mend. Servers refuse them unless their configuration allows faults.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Fault {
+    /// Send nothing to this server, and take nothing from it, until [`Fault::FixLink`].
+    FailLink {
+        /// The other server's name.
+        server: CompactString,
+    },
+    /// Use the link to this server again.
+    FixLink {
+        /// The other server's name.
+        server: CompactString,
+    },
+    /// End the server's process at once, as a crash would; there is no answer.
+    FailProcess,
+}
+
+/// What a message of a client is.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Asked {
+    /// Work for the protocol.
+    Request(Request),
+    /// A fault, for the server around it.
+    Fault(Fault),
+    /// Something about the server's own store.
+    Local(Local),
+}
+
+impl Wire for Fault {
+    fn encode_header(&self, out: &mut Vec<u8>) {
+        to_postcard(self, out);
+    }
+
+    fn tail(&self) -> &Bytes {
+        static NONE: Bytes = Bytes::new();
+        &NONE
+    }
+
+    fn decode(header: &[u8], _: Bytes) -> Result<Self, String> {
+        from_postcard(header)
     }
 }

@@ -9,6 +9,5 @@ pub mod gather;
 pub mod graceful_leave;
 pub mod lists;
 pub mod log;
-mod request_id;
 pub mod requests;
 pub mod retransmit;

@@ -5,18 +5,17 @@
 mod encoding;
 pub(crate) mod key_index;
 mod memory;
-mod modified;
-mod reference;
 mod types;
 mod usage;
 
 pub use self::{
-    encoding::{Header, StoredEncoding},
+    encoding::{Header, Modified, StoredEncoding},
     key_index::{Availability, KeyIndex, KeyScan, ListKeys},
     memory::{MemoryStore, Snapshot},
-    modified::Modified,
-    reference::{REFERENCED_BYTES_MIN, ValueFiles, ValueRef},
-    types::{Commit, Encoding, Entry, GroupAccess, Hint, NoSpace, Object, Place, Summary, ValueFault},
+    types::{
+        Commit, Encoding, Entry, GroupAccess, Hint, NoSpace, Object, Place, REFERENCED_BYTES_MIN, Summary, ValueFault,
+        ValueFiles, ValueRef,
+    },
     usage::{JournalUsage, ReaderIo, ReadersUsage, Usage},
 };
 use crate::{

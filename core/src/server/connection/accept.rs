@@ -24,7 +24,7 @@ use crate::{
     },
     server::{
         ConnectionId, ControlConnection, Shared,
-        files::{FOR_SERVERS, keep_alive},
+        listen::{FOR_SERVERS, keep_alive},
         log_end,
     },
 };

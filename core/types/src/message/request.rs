@@ -186,6 +186,7 @@ impl Condition {
 }
 
 impl From<RequestBody> for Request {
+    #[inline]
     fn from(body: RequestBody) -> Self {
         Self { body, value: Bytes::new() }
     }
@@ -196,6 +197,7 @@ impl Wire for Request {
         to_postcard(&self.body, out);
     }
 
+    #[inline]
     fn tail(&self) -> &Bytes {
         &self.value
     }

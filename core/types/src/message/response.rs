@@ -150,6 +150,7 @@ impl ResponseBody {
 }
 
 impl From<ResponseBody> for Response {
+    #[inline]
     fn from(body: ResponseBody) -> Self {
         Self { body, value: Bytes::new() }
     }
@@ -160,6 +161,7 @@ impl Wire for Response {
         to_postcard(&self.body, out);
     }
 
+    #[inline]
     fn tail(&self) -> &Bytes {
         &self.value
     }

@@ -1,5 +1,7 @@
 //! The arguments and results of a [`Store`](super::Store)'s methods.
 
+use std::fmt::Debug;
+
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -145,4 +147,40 @@ pub enum ValueFault {
     /// Its file cannot be opened, for example without a permission or a free descriptor. The store clears this mark after a second,
     /// so that a later read tries again. The text names the file and the cause.
     Inaccessible(String),
+}
+
+// References to large values. The journal (write-ahead log) records them instead of the values, which are written once, to value files.
+
+/// The shortest value that the log references. A shorter one costs less to copy than the second sync that a reference needs.
+pub const REFERENCED_BYTES_MIN: usize = 64 << 10;
+
+/// The place of a value in a store's value files, with all that the store keeps in memory of such a value.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ValueRef {
+    /// Where the value is, in the store's own terms.
+    pub location: u64,
+    /// The length of the value, including its trailer.
+    pub value_bytes: u32,
+    /// See [`Object::digest`].
+    pub digest: u64,
+    /// The trailer of an extended value; otherwise empty.
+    pub trailer: Vec<u8>,
+}
+
+impl ValueRef {
+    /// Creates a reference.
+    pub fn new(location: u64, value_bytes: u32, digest: u64, trailer: &[u8]) -> Self {
+        Self { location, value_bytes, digest, trailer: trailer.to_vec() }
+    }
+}
+
+/// The value files behind a [`MemoryStore`](super::MemoryStore).
+pub trait ValueFiles: Debug + Send + Sync {
+    /// Reads a value, and checks its digest.
+    fn read_value(&self, key: &Key, encoding: StoredEncoding, reference: &ValueRef) -> Result<Vec<u8>, ValueFault>;
+
+    /// Appends a value, and returns its location. `None` if the files are read-only.
+    fn append_value(&self, _value: &[u8]) -> Option<u64> {
+        None
+    }
 }
