@@ -80,7 +80,7 @@ impl Replica {
     }
 
     /// What is wrong with this replica, if anything.
-    fn check<S: Store>(&self, store: &S) -> Result<(), String> {
+    pub(crate) fn check<S: Store>(&self, store: &S) -> Result<(), String> {
         let star = self.star;
         let (committed, ready, last) = (self.order.committed(), self.order.ready(), self.order.last());
         if !(committed <= ready && ready <= last) {
