@@ -14,6 +14,8 @@ mod block;
 mod checksum;
 mod descriptor;
 mod error;
+#[cfg(feature = "writer")]
+mod eviction;
 mod file;
 mod file_mapping;
 mod forks;
@@ -48,6 +50,8 @@ mod room;
 mod rooms;
 #[cfg(feature = "writer")]
 mod sparse;
+#[cfg(feature = "writer")]
+mod table;
 #[cfg(test)]
 mod tests;
 mod trust;
@@ -74,4 +78,6 @@ pub use reader::{
 pub use recover::Recovered;
 pub use rooms::{Claim, ROOM_BYTES_MIN, ROOM_LOCKS, Room, RoomError};
 #[cfg(feature = "writer")]
-pub use writer::{MappedStore, Pinned, Sealed};
+pub use table::{Pinned, Sealed};
+#[cfg(feature = "writer")]
+pub use writer::MappedStore;

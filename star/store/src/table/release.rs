@@ -9,7 +9,7 @@ use std::{
 
 use star_core::{Time, planted::is_planted};
 
-use super::MappedStore;
+use super::{BlockTracker, Table};
 
 /// The time between a withdrawal and its release. A reader that runs has finished any copy of a freed block long before.
 const GRACE_PERIOD: Duration = Duration::from_secs(10);
@@ -40,34 +40,33 @@ impl Release {
             Self::Unscheduled | Self::Releasing => true,
         }
     }
-}
 
-impl MappedStore {
     /// Does the step that is due, and returns the state after it.
     #[cold]
-    pub(super) fn continue_release(&mut self, state: Release, now: Time) -> Release {
-        let wait = Release::Waiting(now + GRACE_PERIOD);
-        match state {
-            Release::Unscheduled => wait,
-            Release::Waiting(_) if self.allocator.has_unreleased() => {
-                check_readers(&self.file).map_or(wait, Release::CheckingReaders)
+    pub(super) fn advance(self, table: &mut Table, tracker: &mut impl BlockTracker, now: Time) -> Self {
+        let wait = Self::Waiting(now + GRACE_PERIOD);
+        match self {
+            Self::Unscheduled => wait,
+            Self::Waiting(_) if table.allocator.has_unreleased() => {
+                check_readers(&table.file).map_or(wait, Self::CheckingReaders)
             }
-            Release::CheckingReaders(check) => {
+            Self::CheckingReaders(check) => {
                 if check.join().unwrap_or(true) && !is_planted("release-under-stopped-reader") {
                     wait
                 } else {
-                    Release::Releasing
+                    Self::Releasing
                 }
             }
-            Release::Releasing if self.allocator.has_unreleased() => {
-                let area_at = self.geometry.area_at;
-                let pinned = self.limbo.pinned(&self.memory).range(area_at..).map(|at| (at - area_at) as u64).collect();
-                self.allocator.release(STEP_BYTES, &pinned);
-                state
+            Self::Releasing if table.allocator.has_unreleased() => {
+                let area_at = table.geometry.area_at;
+                let pinned =
+                    table.limbo.pinned(&table.memory).range(area_at..).map(|at| (at - area_at) as u64).collect();
+                table.allocator.release(STEP_BYTES, &pinned);
+                self
             }
-            Release::Waiting(_) | Release::Releasing => {
-                self.release_pinned();
-                self.allocator.withdraw(KEPT_BYTES);
+            Self::Waiting(_) | Self::Releasing => {
+                table.release_pinned(tracker);
+                table.allocator.withdraw(KEPT_BYTES);
                 wait
             }
         }

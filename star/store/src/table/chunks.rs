@@ -1,17 +1,16 @@
 //! Places chunks at page boundaries, and finds the chunks that readers have mapped. `DESIGN/in_place.md` has the rules.
 
-use std::{fs::File, ops::Range, sync::atomic::Ordering::Relaxed};
+use std::{fs::File, ops::Range};
 
 use rustix::{
     fs::{SeekFrom, seek},
     io::Errno,
 };
 
-use super::MappedStore;
 use crate::{
-    alloc::{Allocator, aligned_span, stale_header_offset},
+    alloc::{Allocator, aligned_span},
     block::{Block, CHUNK_HEADER_BYTES},
-    layout::{Geometry, WORD},
+    layout::Geometry,
     mapping::page_bytes,
     memory::Memory,
     pins::{Limbo, PinSet},
@@ -19,10 +18,10 @@ use crate::{
 
 /// The space that a block needs.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Footprint {
-    pub(super) bytes: usize,
+pub(crate) struct Footprint {
+    pub(crate) bytes: usize,
     /// Whether its value must begin at a page boundary.
-    pub(super) is_aligned: bool,
+    pub(crate) is_aligned: bool,
 }
 
 impl Footprint {
@@ -31,41 +30,14 @@ impl Footprint {
         Self { bytes: block.shape.total(), is_aligned: block.mapped_run(memory).is_some() }
     }
 
-    /// Returns the bytes to allocate for [`MappedStore::position_in`].
+    /// Returns the bytes to allocate for [`Table::position_in`](super::Table::position_in).
     #[inline]
-    pub(super) fn span(self) -> usize {
+    pub(crate) fn span(self) -> usize {
         if self.is_aligned { aligned_span(self.bytes) } else { self.bytes }
     }
 }
 
-impl MappedStore {
-    /// Returns a new block's offset in the file, given the offset of its span in the area. Frees the rest of the span.
-    #[inline]
-    pub(super) fn position_in(&mut self, span: usize, footprint: Footprint) -> usize {
-        self.geometry.area_at + if footprint.is_aligned { self.align(span, footprint.bytes) } else { span }
-    }
-
-    #[cold]
-    fn align(&mut self, span: usize, bytes: usize) -> usize {
-        let offset = self.allocator.trim_to_aligned(span, bytes, self.geometry.area_at);
-        // Otherwise `reserve_mapped_chunks` could adopt the freed block instead of this one.
-        if let Some(header) = stale_header_offset(offset, bytes) {
-            self.memory.store((self.geometry.area_at + header) / WORD, 0, Relaxed);
-        }
-        offset
-    }
-
-    /// Returns the offsets of the chunks that pinned heads name, in the index or in limbo.
-    pub(super) fn mapped_chunks(&self, pins: &PinSet) -> Vec<usize> {
-        if !pins.has_heads() {
-            return Vec::new();
-        }
-        let offsets = self.allocator.aligned_blocks().map(|offset| self.geometry.area_at + offset);
-        offsets.filter(|at| mapped_chunk_at(&self.memory, &self.geometry, *at, pins).is_some()).collect()
-    }
-}
-
-fn mapped_chunk_at(memory: &Memory, geometry: &Geometry, at: usize, pins: &PinSet) -> Option<Block> {
+pub(super) fn mapped_chunk_at(memory: &Memory, geometry: &Geometry, at: usize, pins: &PinSet) -> Option<Block> {
     Block::read(memory, geometry, at).filter(|block| pins.names_run_of(memory, *block))
 }
 

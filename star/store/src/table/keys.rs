@@ -3,14 +3,12 @@
 use std::{collections::BTreeSet, ops::Bound};
 
 use compact_str::CompactString;
-use star_core::{Key, StarId};
-
-use super::MappedStore;
+use star_core::StarId;
 
 /// A key's slot in a B-tree whose nodes are two thirds full. Shorter keys fit into it.
 const SLOT_BYTES: u64 = 40;
 
-fn heap_bytes(key: &str) -> u64 {
+pub(super) fn heap_bytes(key: &str) -> u64 {
     SLOT_BYTES + if key.len() > size_of::<CompactString>() { key.len().next_multiple_of(16) as u64 } else { 0 }
 }
 
@@ -18,7 +16,7 @@ fn heap_bytes(key: &str) -> u64 {
 pub(crate) type SortedKeys = [BTreeSet<CompactString>];
 
 /// Iterates over the keys of a star that begin with `prefix`, and sort after `after`.
-pub(super) fn keys_in_order<'s, 'p>(
+pub(crate) fn keys_in_order<'s, 'p>(
     keys: &'s SortedKeys,
     star: StarId,
     prefix: &'p str,
@@ -27,27 +25,4 @@ pub(super) fn keys_in_order<'s, 'p>(
     let start = after.filter(|after| *after >= prefix).map_or(Bound::Included(prefix), Bound::Excluded);
     let keys = keys.get(usize::from(star.0)).map(|keys| keys.range::<str, _>((start, Bound::Unbounded)));
     keys.unwrap_or_default().map(CompactString::as_str).take_while(move |key| key.starts_with(prefix))
-}
-
-impl MappedStore {
-    /// Records that a key has an object.
-    pub(super) fn add_key(&mut self, key: &Key) {
-        if self.keys[usize::from(key.star(self.geometry.stars).0)].insert(CompactString::new(key.as_str())) {
-            self.objects += 1;
-            self.key_heap_bytes += heap_bytes(key.as_str());
-        }
-    }
-
-    /// Records that a key no longer has an object.
-    pub(super) fn remove_key(&mut self, key: &Key) {
-        if self.keys[usize::from(key.star(self.geometry.stars).0)].remove(key.as_str()) {
-            self.objects -= 1;
-            self.key_heap_bytes -= heap_bytes(key.as_str());
-        }
-    }
-
-    /// Counts the memory of keys that were set all at once.
-    pub(super) fn count_key_heap(&mut self) {
-        self.key_heap_bytes = self.keys.iter().flatten().map(|key| heap_bytes(key)).sum();
-    }
 }

@@ -5,8 +5,8 @@ use std::{collections::BTreeSet, fs, io, path::Path, thread, time::Duration};
 use star_core::Clock;
 use tracing::info;
 
-use super::{MappedStore, opening::is_out_of_space};
-use crate::{error::OpenError, layout::Options, new_file::directory_of};
+use super::opening::is_out_of_space;
+use crate::{error::OpenError, new_file::directory_of};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -19,15 +19,8 @@ const UNSEEN_TIMEOUT: Duration = Duration::from_secs(3);
 /// The most processes that a message names.
 const NAMED_MAX: usize = 8;
 
-impl MappedStore {
-    /// Calls [`Self::create`]. If space is short, it waits briefly for clients to unmap the previous store.
-    pub fn create_after_release(options: &Options) -> Result<Self, OpenError> {
-        wait_for_release(&options.path, || Self::create(options))
-    }
-}
-
 /// Repeats `attempt` while it fails for lack of space for the store at `path`. The last error names the processes that hold some.
-pub(super) fn wait_for_release<T>(
+pub(crate) fn wait_for_release<T>(
     path: &Path,
     mut attempt: impl FnMut() -> Result<T, OpenError>,
 ) -> Result<T, OpenError> {

@@ -9,9 +9,9 @@ use star_core::{
 };
 use star_journal::{Interval, KeyRange, Record};
 
-use crate::writer::{
-    cold::ColdKeys,
-    keys::{SortedKeys, keys_in_order},
+use crate::{
+    eviction::cold::ColdKeys,
+    table::keys::{SortedKeys, keys_in_order},
 };
 
 /// The number of cold keys that are read at a time.

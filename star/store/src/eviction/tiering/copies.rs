@@ -13,7 +13,7 @@ use star_core::{Key, collections::Map, store::REFERENCED_BYTES_MIN};
 use star_journal::{IoPool, Job, JournalOptions, Spot, Stored, Stripes, ValueLog};
 
 use super::file_table::FileTable;
-use crate::{block::Block, memory::Memory};
+use crate::{block::Block, memory::Memory, table::BlockTracker};
 
 /// Values and snapshots leave this much of the disk to the write-ahead log, so that deletes keep working.
 pub(crate) const LOG_RESERVE_BYTES: u64 = 8 << 20;
@@ -147,13 +147,6 @@ impl Copies {
         Some(stored)
     }
 
-    /// Records that a block has moved to another offset.
-    pub(crate) fn record_move(&mut self, from: usize, to: usize) {
-        if let Some(stored) = self.stored.remove(&from) {
-            self.stored.insert(to, stored);
-        }
-    }
-
     /// Returns the bytes of blocks in memory whose values have a copy in the value log.
     pub(crate) fn stored_bytes(&self) -> u64 {
         self.stored_bytes
@@ -254,12 +247,6 @@ impl Copies {
         Some(stored)
     }
 
-    /// Returns whether a block that is being freed is still lent. It is then freed when its loan ends.
-    #[inline]
-    pub(crate) fn frees_later(&mut self, block: Block) -> bool {
-        block.shape.value_bytes() >= REFERENCED_BYTES_MIN && self.release_loan(block)
-    }
-
     fn release_loan(&mut self, block: Block) -> bool {
         let Disk::IoPool(io_pool) = &self.disk else { return false };
         // Loans end in order, so the latest one in flight frees the block.
@@ -267,23 +254,41 @@ impl Copies {
         self.loans.iter_mut().rfind(is_in_flight).map(|loan| loan.is_released = true).is_some()
     }
 
-    /// Returns the offsets of the blocks that moving would not free.
-    pub(crate) fn lent_blocks(&self) -> impl Iterator<Item = usize> {
-        self.loans.iter().filter(|loan| loan.is_released || !self.has_ended(loan)).map(|loan| loan.block.at)
-    }
-
     fn has_ended(&self, loan: &Loan) -> bool {
         self.files().is_none_or(|files| files.is_written(loan.spot))
     }
+}
 
-    /// Ends the loans whose records are written, up to the first whose block is to be freed, and returns that block.
+impl BlockTracker for Copies {
     #[inline]
-    pub(crate) fn next_returned(&mut self) -> Option<Block> {
+    fn frees_later(&mut self, block: Block) -> bool {
+        block.shape.value_bytes() >= REFERENCED_BYTES_MIN && self.release_loan(block)
+    }
+
+    #[inline]
+    fn next_returned(&mut self) -> Option<Block> {
         while self.loans.front().is_some_and(|loan| self.has_ended(loan)) {
             if let Some(Loan { block, is_released: true, .. }) = self.loans.pop_front() {
                 return Some(block);
             }
         }
         None
+    }
+
+    fn lent_blocks(&self) -> impl Iterator<Item = usize> {
+        self.loans.iter().filter(|loan| loan.is_released || !self.has_ended(loan)).map(|loan| loan.block.at)
+    }
+
+    fn record_move(&mut self, from: usize, to: usize) {
+        if let Some(stored) = self.stored.remove(&from) {
+            self.stored.insert(to, stored);
+        }
+    }
+
+    /// Counts the block's disk copy as garbage.
+    fn forget(&mut self, block: Block) -> bool {
+        let Some(stored) = self.take_copy(block) else { return false };
+        self.remove_live(stored, block.key_range().1);
+        true
     }
 }

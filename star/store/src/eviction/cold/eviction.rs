@@ -134,7 +134,7 @@ impl Hand {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::writer::cold::ColdKeys;
+    use crate::eviction::cold::ColdKeys;
 
     #[test]
     fn keys_are_evicted_from_three_quarters_on_until_a_whole_sweep_finds_none() {

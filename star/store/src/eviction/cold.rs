@@ -3,11 +3,10 @@
 //! A star's objects are those of its index, overlaid with the keys that have changed since the last flush. A changed key stays in
 //! memory, or is known to have no object. So the index is right for every other key, and such a key may be evicted.
 //!
-//! [`ColdKeys`] owns the state and makes the decisions. It does not know the store: the files `key_*.rs` beside this one pass facts in,
-//! and move keys in and out of the mapped file.
+//! [`ColdKeys`] owns the state and makes the decisions. [`Eviction`](super::Eviction) moves the keys in and out of the table.
 
-pub(super) mod cache;
-pub(super) mod eviction;
+pub(crate) mod cache;
+pub(crate) mod eviction;
 
 use std::{
     cell::{Cell, RefCell},
@@ -37,8 +36,15 @@ use self::{
     eviction::{BLOCKS_PER_TURN, Balance, EVICTED_FROM, Hand, Occupancy, THROTTLED_FROM},
 };
 use super::{
-    keys::{SortedKeys, keys_in_order},
+    journaling::JournalState,
     tiering::walk::{Reach, Step, Walk},
+};
+use crate::{
+    block::Block,
+    table::{
+        Table,
+        keys::{SortedKeys, keys_in_order},
+    },
 };
 
 /// Cold keys return to memory if all keys then take less than this [load](Occupancy::load).
@@ -92,9 +98,9 @@ pub(crate) struct ColdKeys {
     /// The number of stars in the cluster.
     star_count: u16,
     /// Whether a star may get an index.
-    pub(super) is_enabled: bool,
+    pub(crate) is_enabled: bool,
     /// The stars that have an index, or whose first flush is in flight.
-    pub(super) stars: BTreeMap<StarId, StarIndex>,
+    pub(crate) stars: BTreeMap<StarId, StarIndex>,
     /// Counts the flushes. A read of an index is tagged with it.
     generation: u64,
     /// The star whose flush is in flight. If that star has no `flushing`, its index was dropped meanwhile.
@@ -104,16 +110,16 @@ pub(crate) struct ColdKeys {
     /// The last turn of the log, and when that was first seen.
     last_turn: (u64, Time),
     /// Whether a snapshot is copying an object, and so records the location that it gives the value.
-    pub(super) is_copying: bool,
+    pub(crate) is_copying: bool,
     /// The time by which objects are due; `None` for this machine's clock.
-    pub(super) expiry_time_ms: Option<u64>,
+    pub(crate) expiry_time_ms: Option<u64>,
     /// `None` during a replay.
-    pub(super) reader: Option<IndexReader>,
+    pub(crate) reader: Option<IndexReader>,
     pub(super) cache: Cache,
     pub(super) hand: Hand,
     reclaim: Reclaim,
     /// The number of the operator's last request for a compaction. Any thread may change it.
-    pub(super) compaction_request: Arc<AtomicU64>,
+    pub(crate) compaction_request: Arc<AtomicU64>,
     /// Since when the end of the flush in flight has been left unhandled for a repeated scan.
     end_held_since: Option<Time>,
     /// Whether keys have made an allocation fail since the last flush, while the index was on.
@@ -128,7 +134,7 @@ pub(crate) struct ColdKeys {
     loading: Option<Walk>,
     blocking_reads: Cell<u64>,
     /// The stars of which a replay has needed unreadable keys.
-    pub(super) rejected: RefCell<BTreeSet<StarId>>,
+    pub(crate) rejected: RefCell<BTreeSet<StarId>>,
 }
 
 /// The index of one star.
@@ -183,7 +189,7 @@ impl StarIndex {
     }
 
     /// Counts an object whose key leaves memory.
-    pub(crate) fn add_cold(&mut self, key: &Key, header: &Header<'_>, stored: Option<Stored>) {
+    pub(super) fn add_cold(&mut self, key: &Key, header: &Header<'_>, stored: Option<Stored>) {
         self.cold.add(key.as_str(), header, stored);
         self.due.on_eviction(header);
     }
@@ -261,19 +267,19 @@ struct Reclaim {
 }
 
 impl ColdKeys {
-    pub(super) fn new(star_count: u16) -> Self {
+    pub(crate) fn new(star_count: u16) -> Self {
         Self { star_count, ..Self::default() }
     }
 
     /// Returns whether no star has an index, which is all that a store checks while its keys fit.
     #[inline]
-    pub(super) fn is_unused(&self) -> bool {
+    pub(crate) fn is_unused(&self) -> bool {
         self.stars.is_empty()
     }
 
     /// Returns whether the protocol may have to wait for an index, or for its first flush.
     #[inline]
-    pub(super) fn affects_requests(&self) -> bool {
+    pub(crate) fn affects_requests(&self) -> bool {
         !self.is_unused() || self.has_many_keys || self.last_shortage.is_some()
     }
 
@@ -287,12 +293,12 @@ impl ColdKeys {
     }
 
     /// Returns the number of cold keys, including those of chunks.
-    pub(super) fn count(&self) -> u64 {
+    pub(crate) fn count(&self) -> u64 {
         self.stars.values().map(|index| index.cold.objects).sum()
     }
 
     /// Counts the cold keys of one star.
-    pub(super) fn count_of(&self, star: StarId) -> u64 {
+    pub(crate) fn count_of(&self, star: StarId) -> u64 {
         self.stars.get(&star).map_or(0, |index| index.cold.objects)
     }
 
@@ -310,11 +316,11 @@ impl ColdKeys {
         self.stars.get(&star).is_some_and(|index| index.is_changed(key))
     }
 
-    pub(super) fn damaged_stars(&self) -> impl Iterator<Item = StarId> {
+    pub(crate) fn damaged_stars(&self) -> impl Iterator<Item = StarId> {
         self.trees().filter(|tree| tree.damaged_since().is_some()).map(|tree| tree.star())
     }
 
-    pub(super) fn heap_bytes(&self) -> u64 {
+    pub(crate) fn heap_bytes(&self) -> u64 {
         self.stars.values().map(StarIndex::heap_bytes).sum::<u64>() + self.cache.heap_bytes()
     }
 
@@ -322,15 +328,15 @@ impl ColdKeys {
         self.stars.values().filter_map(|index| index.tree.as_ref())
     }
 
-    pub(super) fn has_cold_keys(&self, star: StarId) -> bool {
+    pub(crate) fn has_cold_keys(&self, star: StarId) -> bool {
         self.stars.get(&star).is_some_and(|index| index.cold_tree().is_some())
     }
 
-    pub(super) fn damaged_since(&self, star: StarId) -> Option<Time> {
+    pub(crate) fn damaged_since(&self, star: StarId) -> Option<Time> {
         self.stars.get(&star)?.tree.as_ref()?.damaged_since()
     }
 
-    pub(super) fn is_damaged(&self, star: StarId) -> bool {
+    pub(crate) fn is_damaged(&self, star: StarId) -> bool {
         self.damaged_since(star).is_some()
     }
 
@@ -368,7 +374,7 @@ impl ColdKeys {
     }
 
     /// Records the first change of a key that [needs that](Self::needs_tracking). Returns the object that it replaces, if that is cold.
-    pub(super) fn track_change(&mut self, key: &Key, is_resident: bool) -> Option<Record> {
+    pub(crate) fn track_change(&mut self, key: &Key, is_resident: bool) -> Option<Record> {
         // A write may replace an unreadable object. That stays counted, so nothing that it references is freed.
         let is_known = is_resident || self.index_of(key)?.is_in_flush(key.as_str());
         let old = (!is_known).then(|| self.copy_of(key).ok()).flatten();
@@ -379,7 +385,7 @@ impl ColdKeys {
 
     /// Records that a changed key has no object.
     #[inline]
-    pub(super) fn after_removal(&mut self, key: &Key) {
+    pub(crate) fn after_removal(&mut self, key: &Key) {
         if !self.is_unused() {
             self.track_removal(key);
         }
@@ -397,7 +403,7 @@ impl ColdKeys {
     }
 
     /// Remembers that a key has no object, until the next flush has ended.
-    pub(super) fn record_absent(&mut self, key: &Key) {
+    pub(crate) fn record_absent(&mut self, key: &Key) {
         if let Some(index) = self.index_mut(key) {
             index.record_change(key.as_str(), !index.is_in_flush(key.as_str()));
         }
@@ -405,21 +411,17 @@ impl ColdKeys {
 
     /// Returns whether a new location of a value is a change of its key.
     #[inline]
-    pub(super) fn tracks_relocations(&self) -> bool {
+    fn tracks_relocations(&self) -> bool {
         !self.is_unused() && !self.is_copying && !is_planted("index-relocation-forgotten")
     }
 
-    pub(super) fn record_relocation(&mut self, key: &Key) {
-        self.index_mut(key).into_iter().for_each(|index| index.record_change(key.as_str(), false));
-    }
-
     /// Returns whether a key's index has its current object, or knows that it has none.
-    pub(super) fn is_current(&self, key: &Key) -> bool {
+    pub(crate) fn is_current(&self, key: &Key) -> bool {
         self.index_of(key).is_some_and(|index| index.tree.is_some() && !index.is_changed(key.as_str()))
     }
 
     /// Stops counting an object, because it is loaded or replaced.
-    pub(super) fn remove(&mut self, key: &Key, header: &Header<'_>, stored: Option<Stored>) {
+    pub(crate) fn remove(&mut self, key: &Key, header: &Header<'_>, stored: Option<Stored>) {
         self.index_mut(key).into_iter().for_each(|index| index.cold.remove(key.as_str(), header, stored));
     }
 
@@ -453,7 +455,7 @@ impl ColdKeys {
 
     /// Like [`Self::look_up_now`], for callers that cannot fail.
     #[inline]
-    pub(super) fn cold_record(&self, key: &Key) -> Option<&Record> {
+    pub(crate) fn cold_record(&self, key: &Key) -> Option<&Record> {
         if self.is_unused() { None } else { self.cold_record_or_stop(key) }
     }
 
@@ -473,7 +475,7 @@ impl ColdKeys {
     }
 
     /// Implements [`star_core::store::KeyIndex::fetch_key`]. `is_resident` is called only for a star with cold keys.
-    pub(super) fn fetch_key(&self, key: &Key, by_client: bool, is_resident: impl FnOnce() -> bool) -> Availability {
+    pub(crate) fn fetch_key(&self, key: &Key, by_client: bool, is_resident: impl FnOnce() -> bool) -> Availability {
         let Some(index) = self.index_of(key) else { return Availability::Ready };
         let (Some(tree), Some(reader)) = (index.cold_tree(), &self.reader) else { return Availability::Ready };
         if is_resident() {
@@ -502,7 +504,7 @@ impl ColdKeys {
     }
 
     /// Implements [`star_core::store::KeyIndex::fetch_scan`].
-    pub(super) fn fetch_scan(&self, scan: &KeyScan) -> Availability {
+    pub(crate) fn fetch_scan(&self, scan: &KeyScan) -> Availability {
         let indexes = || scan.stars.iter().filter_map(|star| self.stars.get(star));
         let has_cold_keys = indexes().any(|index| index.cold_tree().is_some());
         let Some(reader) = self.reader.as_ref().filter(|_| has_cold_keys) else { return Availability::Ready };
@@ -530,7 +532,7 @@ impl ColdKeys {
 
     /// Returns whether no read or load is left to handle.
     #[inline]
-    pub(super) fn is_idle(&mut self) -> bool {
+    pub(crate) fn is_idle(&mut self) -> bool {
         self.is_unused() && self.cache.is_idle()
     }
 
@@ -587,7 +589,7 @@ impl ColdKeys {
     }
 
     /// Implements [`star_core::store::Objects::list`].
-    pub(super) fn list_keys(
+    pub(crate) fn list_keys(
         &self,
         keys: &SortedKeys,
         star: StarId,
@@ -668,11 +670,11 @@ impl ColdKeys {
     }
 
     /// Returns whether further changes should wait, because only flushes free their memory.
-    pub(super) fn awaits_flush(&self, occupancy: Occupancy) -> bool {
+    pub(crate) fn awaits_flush(&self, occupancy: Occupancy) -> bool {
         !self.is_unused() && (occupancy.load() >= THROTTLED_FROM || self.changed_bytes() >= 2 * changed_bytes_max())
     }
 
-    pub(super) fn has_flush_in_flight(&self) -> bool {
+    pub(crate) fn has_flush_in_flight(&self) -> bool {
         self.in_flight.is_some()
     }
 
@@ -729,7 +731,7 @@ impl ColdKeys {
     }
 
     /// Chooses how a star's next snapshot is written, and sets its changed keys apart. Returns the index that it continues.
-    pub(super) fn begin_snapshot(&mut self, star: StarId, needs_index: bool) -> (SnapshotKind, Option<Arc<IndexTree>>) {
+    pub(crate) fn begin_snapshot(&mut self, star: StarId, needs_index: bool) -> (SnapshotKind, Option<Arc<IndexTree>>) {
         self.offered = None;
         if !needs_index && !self.stars.contains_key(&star) {
             return (SnapshotKind::File, None);
@@ -744,7 +746,7 @@ impl ColdKeys {
     }
 
     /// Returns the keys that a star's flush writes.
-    pub(super) fn keys_of_flush(&self, star: StarId) -> Option<&ChangedKeys> {
+    pub(crate) fn keys_of_flush(&self, star: StarId) -> Option<&ChangedKeys> {
         self.stars.get(&star)?.flushing.as_ref().map(|(keys, _)| keys)
     }
 
@@ -777,7 +779,7 @@ impl ColdKeys {
     }
 
     /// Adopts an index that a start has opened. All its objects are cold.
-    pub(super) fn restore(&mut self, tree: &Arc<IndexTree>, cold: Totals) {
+    pub(crate) fn restore(&mut self, tree: &Arc<IndexTree>, cold: Totals) {
         self.stars.insert(tree.star(), StarIndex { tree: Some(Arc::clone(tree)), cold, ..StarIndex::default() });
     }
 
@@ -831,7 +833,7 @@ impl ColdKeys {
     }
 
     /// Records an allocation that has failed. Returns whether a flush may help. `has_entry`: the store has one for a further key.
-    pub(super) fn record_shortage(&mut self, occupancy: Occupancy, has_entry: bool) -> bool {
+    pub(crate) fn record_shortage(&mut self, occupancy: Occupancy, has_entry: bool) -> bool {
         if !self.is_enabled {
             return false;
         }
@@ -980,6 +982,29 @@ impl ColdKeys {
             status.error = "the journal's disk is too full for a checkpoint. Free some space on it".into();
         }
         status
+    }
+
+    // Passes changes between the mapped file and the indexes.
+
+    /// Records that a block's value has another location on disk, or none, if the block is its key's object.
+    #[inline]
+    pub(super) fn record_relocation(&mut self, table: &Table, block: Block) {
+        if !self.tracks_relocations() {
+            return;
+        }
+        let Ok(key) = str::from_utf8(table.key_of(block)).map(Key::new) else { return };
+        if table.find_object(&key).is_some_and(|(.., found)| found.at == block.at) {
+            self.index_mut(&key).into_iter().for_each(|index| index.record_change(key.as_str(), false));
+        }
+    }
+
+    /// Implements [`star_core::store::Objects::set_serving`].
+    pub(crate) fn update_serving(&self, table: &Table, journal: &JournalState, star: StarId, is_serving: bool) {
+        let is_partial = self.has_index(star) && !is_planted("index-miss-proves-absence");
+        table.header().set_serving(star, is_serving, is_partial);
+        if let Some(journaling) = &journal.running {
+            journaling.engine.set_intact(star, is_serving && !self.is_damaged(star));
+        }
     }
 }
 
