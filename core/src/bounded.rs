@@ -12,8 +12,9 @@ use std::{
     path::Path,
 };
 
-use crate::text;
 pub use star_types::bounded::{list, map};
+
+use crate::text;
 
 /// The limit of a configuration, and of a file with keys, certificates, a password or a policy.
 pub const SMALL_FILE_BYTES_MAX: usize = 2 << 20;
