@@ -14,6 +14,7 @@ use crate::{
     cluster::ServerInfo,
     memory::{Budget, Consumer},
     server::{self, listen::split},
+    storage::{DEFAULT_SCRUB_BYTES_PER_SECOND, DEFAULT_SCRUB_PERIOD_MS},
 };
 
 /// The stars of a new cluster whose servers all hold everything. More would only divide each batch of writes.
@@ -489,8 +490,8 @@ impl Default for JournalConfig {
             has_default_directory: false,
             data_directories: Vec::new(),
             capacity_bytes: 0,
-            scrub_bytes_per_second: 8 << 20,
-            scrub_period_ms: 30 * 86_400_000,
+            scrub_bytes_per_second: DEFAULT_SCRUB_BYTES_PER_SECOND,
+            scrub_period_ms: DEFAULT_SCRUB_PERIOD_MS,
         }
     }
 }

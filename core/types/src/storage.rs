@@ -6,6 +6,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::{damage::JournalFindings, ids::StarId};
 
+/// The default of `[journal] scrub_bytes_per_second`.
+pub const DEFAULT_SCRUB_BYTES_PER_SECOND: u64 = 8 << 20;
+/// The default of `[journal] scrub_period_ms`.
+pub const DEFAULT_SCRUB_PERIOD_MS: u64 = 30 * 86_400_000;
+
 /// The disks of one write thread, and the copies that it still has of stars that have moved away.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]

@@ -56,7 +56,7 @@ mod wal_writer;
 
 use std::{path::PathBuf, time::Duration};
 
-use star_core::config::JournalConfig;
+use star_core::storage::{DEFAULT_SCRUB_BYTES_PER_SECOND, DEFAULT_SCRUB_PERIOD_MS};
 
 pub use archive::{give_up, has_files, has_recoverable_data, is_given_up, put_aside, remove};
 pub use batch::{Batches, Chain, Damaged, Found, Scan, read, scan};
@@ -106,16 +106,15 @@ pub struct JournalOptions {
 impl JournalOptions {
     /// Returns the default settings for a journal in `directory`.
     pub fn new(directory: PathBuf) -> Self {
-        let defaults = JournalConfig::default();
         Self {
             directory,
             data_directories: Vec::new(),
             segment_bytes: 32 << 20,
             slack_bytes: 96 << 20,
             sync_within: None,
-            scrub_bytes_per_second: defaults.scrub_bytes_per_second,
+            scrub_bytes_per_second: DEFAULT_SCRUB_BYTES_PER_SECOND,
             scrub_interval: Duration::from_secs(30),
-            scrub_period: Duration::from_millis(defaults.scrub_period_ms),
+            scrub_period: Duration::from_millis(DEFAULT_SCRUB_PERIOD_MS),
             idle_after: Duration::from_mins(1),
             values_in: |_| Vec::new(),
         }
@@ -124,7 +123,7 @@ impl JournalOptions {
     /// Returns the rate at which the scrubber reads a journal of this size.
     pub fn scrub_rate(&self, bytes: u64) -> u64 {
         let rate = self.scrub_bytes_per_second;
-        if self.scrub_period.is_zero() || rate != JournalConfig::default().scrub_bytes_per_second {
+        if self.scrub_period.is_zero() || rate != DEFAULT_SCRUB_BYTES_PER_SECOND {
             return rate;
         }
         // A quarter of the period is left for restarts, and for disks that are busy.
