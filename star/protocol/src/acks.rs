@@ -10,6 +10,17 @@ use star_core::{
     time::Time,
 };
 
+use crate::{
+    context::{Context, Io},
+    membership::Membership,
+    message::{Body, Stamp, WriteId},
+    order::Order,
+    peer_batch::Kind,
+    record,
+    retransmit::WRITES_AT_A_TIME,
+    uncommitted_writes::{Buffered, UncommittedWrites},
+};
+
 /// How long a follower asks for immediate commits after a read had to wait. More such reads are likely to follow.
 const WANTS_COMMITS_FOR: Duration = Duration::from_millis(500);
 
@@ -104,6 +115,28 @@ impl Followers {
         };
         (before != Some(commit)).then(|| self.each.iter_mut().filter_map(if_urgent))
     }
+
+    /// At the leader: adds the records after a seq, up to the last one that all followers were sent.
+    pub(crate) fn add_order(
+        &self,
+        cx: &mut Context<'_, impl Io>,
+        view: &Membership,
+        order: &Order,
+        buffer: &UncommittedWrites,
+        to: &[ServerId],
+        after: Seq,
+    ) {
+        let after = after.max(order.committed());
+        let count = self.sent().0.saturating_sub(after.0) as usize;
+        let encode = |out: &mut Vec<u8>, (_, stamp): (Seq, &Stamp)| {
+            let is_small = |write: &&Buffered| cx.config.is_small(&write.head) && stamp.is_remembered();
+            let write = buffer.get(&stamp.write).filter(is_small);
+            record::encode(out, stamp, write.map(|write| (&write.head, write.value(cx.store))));
+        };
+        let section = view.section(Kind::Order { first: after.next() });
+        let stamps = order.iter_after(after).take(count);
+        cx.shared.peer_batches.to(to).add_records(section, order.len(), stamps, encode);
+    }
 }
 
 /// At a follower: what it owes the leader, and what it has from the leader beside the log.
@@ -115,7 +148,7 @@ pub(crate) struct LeaderLink {
     /// See [`Commit::holders_have_base`].
     pub(crate) holders_have_base: bool,
     /// The seq at which the last request for missing values ended, if more are missing.
-    pub(crate) fetched_up_to: Option<Seq>,
+    fetched_up_to: Option<Seq>,
     /// The end of the log when lost records were last requested, and the time.
     gap: Option<(Seq, Time)>,
     wants_commits_until: Time,
@@ -141,7 +174,7 @@ impl LeaderLink {
     }
 
     /// Counts a request for the records after `last`. Returns false if the same one is younger than `timeout`.
-    pub(crate) fn try_request(&mut self, now: Time, last: Seq, timeout: Duration) -> bool {
+    fn try_request(&mut self, now: Time, last: Seq, timeout: Duration) -> bool {
         let is_due = self.gap.is_none_or(|(seq, at)| seq != last || now.since(at) >= timeout);
         if is_due {
             self.gap = Some((last, now));
@@ -162,5 +195,45 @@ impl LeaderLink {
         let entry = self.ahead.first_entry().filter(|entry| *entry.key() <= last.next())?;
         self.ahead_bytes -= entry.get().len();
         Some(entry.remove_entry())
+    }
+
+    pub(crate) fn on_poll(
+        &mut self,
+        cx: &mut Context<'_, impl Io>,
+        view: &Membership,
+        order: &Order,
+        installed: bool,
+        sent: Seq,
+    ) {
+        // A member that has not installed the view repeats its report by itself.
+        self.is_ack_due = true;
+        let after = order.last();
+        if installed && after < sent && self.try_request(cx.now, after, cx.config.repair_after) {
+            view.send(cx, view.leader, Body::Resend { after });
+        }
+    }
+
+    /// Asks the leader for the values of stamps that wait for them. If there are many, the next request follows when these have come.
+    pub(crate) fn fetch_missing(
+        &mut self,
+        cx: &mut Context<'_, impl Io>,
+        view: &Membership,
+        order: &Order,
+        buffer: &UncommittedWrites,
+    ) {
+        let missing = order.iter_after(order.ready()).filter(|(_, stamp)| !buffer.is_held(stamp));
+        let (seqs, writes): (Vec<Seq>, Vec<WriteId>) =
+            missing.map(|(seq, stamp)| (seq, stamp.write)).take(WRITES_AT_A_TIME).unzip();
+        if !writes.is_empty() && !view.is_leader() {
+            self.fetched_up_to = seqs.get(WRITES_AT_A_TIME - 1).copied();
+            cx.shared.counters.fetches += 1;
+            view.send(cx, view.leader, Body::Fetch { writes });
+        }
+    }
+
+    /// Returns whether the values of the last request have come, and more are missing.
+    #[inline]
+    pub(crate) fn take_fetched(&mut self, ready: Seq) -> bool {
+        self.fetched_up_to.take_if(|seq| *seq <= ready).is_some()
     }
 }

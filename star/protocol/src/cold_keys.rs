@@ -1,30 +1,27 @@
 //! Waits for keys that are only in the store's key index on disk, so that the server's thread need not. `DESIGN/key_index.md` lists the waits.
 //!
 //! An index that is unreadable at a key says nothing about that key. A member with such an index leaves the star, and copies it again.
-//!
-//! [`KeyWaits`] decides for writes. This file passes facts to it, and carries out its decisions.
 
-mod bug;
-mod waits;
+use std::collections::BTreeMap;
 
 use star_core::{
-    Failure, FailureKind,
     collections::Set,
     error::ErrorCode,
     ids::StarId,
     key::Key,
     message::ResponseBody,
+    object::{ChunkRanges, is_internal},
     store::{Availability, KeyScan, Store},
     time::Time,
 };
 
-pub use self::bug::IndexBug;
-pub(crate) use self::waits::KeyWaits;
-use self::waits::fetch_next_keys;
 use crate::{
-    context::{Context, Io},
-    message::{Outcome, Stamp, WriteId},
-    replica::Replica,
+    context::Facts,
+    message::WriteId,
+    objects::trailer_of,
+    order::Order,
+    space::LEAVE_TIMEOUT,
+    uncommitted_writes::{Buffered, UncommittedWrites},
 };
 
 /// A value of this size fits into any store after a flush of its key index.
@@ -73,83 +70,98 @@ pub(crate) fn worse(one: Availability, other: Availability) -> Availability {
     if one == Availability::Ready || other == Availability::Damaged { other } else { one }
 }
 
-impl Replica {
-    /// Returns the response to a request that needs an unreadable part of the index.
-    pub(crate) fn index_damage_error(&self, cx: &Context<'_, impl Io>) -> ResponseBody {
-        let what = format!("the key index of star {} is damaged on the disk of {}", self.star, cx.config.name);
-        if self.view.peers().is_empty() {
-            let advice = "Its other keys are served. `star status` names the next command";
-            let text = format!("{what}, and no other server serves that star. {advice}");
-            ResponseBody::Error(Failure::new(ErrorCode::Damaged, text).with_kind(FailureKind::IndexDamaged))
-        } else {
-            ResponseBody::error(ErrorCode::NotServing, format!("{what}. Try another server"))
-        }
-    }
+/// A bug in the use of a key index that can be planted, to prove that the checks find it.
+///
+/// It has an effect only with the cargo feature `planted-bugs`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum IndexBug {
+    /// A read does not wait for its key.
+    ReadWithoutKey,
+    /// The leader stamps a write without its key.
+    StampWithoutKey,
+    /// The leader looks for an object's chunks without their keys.
+    HeadWithoutChunks,
+    /// A list does not wait for its keys.
+    ListWithoutKeys,
+    /// The source of a catch-up does not wait for the keys of a part.
+    PartWithoutKeys,
+    /// A learner keeps a copy whose index is damaged.
+    DamagedCopyKept,
+    /// A learner that starts its copy again numbers its requests from one, and so accepts replies for the old copy.
+    RequestNumbersReused,
+}
 
-    /// Returns whether the leader has in memory all keys that decide a write. If not, the write waits, or is refused.
+impl IndexBug {
+    /// All of them.
+    pub const ALL: [Self; 7] = [
+        Self::ReadWithoutKey,
+        Self::StampWithoutKey,
+        Self::HeadWithoutChunks,
+        Self::ListWithoutKeys,
+        Self::PartWithoutKeys,
+        Self::DamagedCopyKept,
+        Self::RequestNumbersReused,
+    ];
+}
+
+/// A member that waits for the key of its next write also fetches the keys of this many later ones.
+const FETCHED_AHEAD: usize = 64;
+
+/// The leader fetches this many of the chunks that a write references. It reads further ones on its own thread.
+const CHUNKS_FETCHED_MAX: usize = 4096;
+
+/// At the leader: the writes that get their stamps once their keys are in memory, each with whether its own key is being read.
+#[derive(Debug, Default)]
+pub(crate) struct KeyWaits(BTreeMap<WriteId, bool>);
+
+impl KeyWaits {
+    /// Starts to read the keys that decide a write, and queues it if it must wait. `is_alone`: whether the star has no other member.
+    ///
+    /// Returns `Damaged` only if no other leader will stamp the write.
     #[inline]
-    pub(crate) fn has_keys_for(&mut self, cx: &mut Context<'_, impl Io>, id: WriteId) -> bool {
-        cx.store.key_index().is_none() || cx.config.has_bug(IndexBug::StampWithoutKey) || self.fetch_keys_for(cx, id)
-    }
-
-    #[inline(never)]
-    fn fetch_keys_for(&mut self, cx: &mut Context<'_, impl Io>, id: WriteId) -> bool {
-        let Some(write) = self.buffer.get(&id).filter(|write| write.seq.is_none()) else { return false };
-        let keys = self.key_waits.fetch(
-            &cx.facts(self.star, &self.view, self.order.committed()),
-            write,
-            self.view.peers().is_empty(),
-        );
-        if keys == Availability::Damaged {
-            self.refuse_unreadable_write(cx, id);
+    pub(crate) fn fetch(&mut self, facts: &Facts<'_, impl Store>, write: &Buffered, is_alone: bool) -> Availability {
+        let Facts { now, config, store, star, .. } = *facts;
+        let mut availability = fetch_key(store, &write.head.key, false);
+        let awaits_own_key = availability == Availability::Pending;
+        let is_head = !is_internal(write.head.key.as_str()) && !config.has_bug(IndexBug::HeadWithoutChunks);
+        if let Some(trailer) = trailer_of(store, write).filter(|_| is_head) {
+            let chunks = ChunkRanges::new(trailer.runs(), 0..trailer.size()).take(CHUNKS_FETCHED_MAX);
+            let chunks = chunks.map(|part| part.run.chunk_key(part.index, star, config.stars));
+            let keys = chunks.chain(trailer.fence().map(|fence| fence.hold_key(star, config.stars)));
+            availability = keys.map(|key| fetch_key(store, &key, false)).fold(availability, worse);
         }
-        keys == Availability::Ready
-    }
-
-    /// Ends a write whose version the leader cannot know. Its stamp is a refusal, which no replica remembers.
-    fn refuse_unreadable_write(&mut self, cx: &mut Context<'_, impl Io>, id: WriteId) {
-        let Some(write) = self.buffer.get_mut(&id) else { return };
-        let stamp = self.sessions.judge(&write.head, || self.order.last().next(), None).refusal(id);
-        if let Some(asker) = write.asker.take_if(|_| stamp.outcome == Outcome::NoSpace) {
-            cx.answer(asker, &self.index_damage_error(cx), &[]);
-        }
-        self.add_stamp(stamp);
-        self.advance_ready(cx, None);
-    }
-
-    /// Returns whether a member must wait for the key of the next write that gets ready. A write may replace an unreadable object.
-    #[inline]
-    pub(crate) fn awaits_key(&self, cx: &Context<'_, impl Io>, stamp: &Stamp) -> bool {
-        cx.store.key_index().is_some()
-            && !self.view.is_leader()
-            && self.is_held(stamp)
-            && fetch_next_keys(cx.store, &self.order, &self.buffer)
-    }
-
-    /// Continues the writes that wait for keys.
-    pub(crate) fn continue_writes(&mut self, cx: &mut Context<'_, impl Io>, fetched: &Set<Key>) {
-        let waiting = self.key_waits.take_fetched(&self.buffer, fetched);
-        // A new leader stamps all writes when it installs its view.
-        if self.installed && self.view.is_leader() {
-            waiting.into_iter().for_each(|id| self.stamp(cx, id));
-        }
-        self.advance(cx);
-    }
-
-    /// With a damaged index, starts a learner's copy again, or ends the writes that have waited for another leader in vain.
-    pub(crate) fn handle_index_damage(&mut self, cx: &mut Context<'_, impl Io>) {
-        if index_damaged_since(cx.store, self.star).is_none() {
-            return;
-        }
-        let has_source = self.view.learners.contains(&cx.me()) && self.view.serving().next().is_some();
-        if has_source && !cx.config.has_bug(IndexBug::DamagedCopyKept) {
-            // The source may fail, so the star's files stay until the new copy is complete.
-            if cx.config.is_durable {
-                self.detach(cx);
+        // With a damaged index, this server leaves the star if it can, and the next leader stamps the write.
+        let has_failed_to_leave =
+            || index_damaged_since(store, star).is_some_and(|since| now.since(since) >= LEAVE_TIMEOUT);
+        match availability {
+            Availability::Ready => availability,
+            Availability::Damaged if is_alone || has_failed_to_leave() => availability,
+            _ => {
+                self.0.insert(write.head.id, awaits_own_key);
+                Availability::Pending
             }
-            self.begin_anew(cx);
-        } else if !self.key_waits.is_empty() {
-            self.continue_writes(cx, &Set::default());
         }
     }
+
+    /// Removes and returns the writes that are worth another try, now that these keys are in memory.
+    pub(crate) fn take_fetched(&mut self, buffer: &UncommittedWrites, fetched: &Set<Key>) -> Vec<WriteId> {
+        let has_own_key = |id: &WriteId| buffer.get(id).is_none_or(|write| fetched.contains(&write.head.key));
+        self.0.extract_if(.., |id, awaits_own_key| !*awaits_own_key || has_own_key(id)).map(|(id, _)| id).collect()
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
+/// At a member: returns whether the key of the write after `ready` is being read, and then also fetches those of later writes.
+#[inline(never)]
+pub(crate) fn fetch_next_keys(store: &impl Store, order: &Order, buffer: &UncommittedWrites) -> bool {
+    let mut are_pending = order.iter_after(order.ready()).take(FETCHED_AHEAD).map(|(_, stamp)| {
+        let write = buffer.get(&stamp.write).filter(|_| stamp.effect().is_some());
+        write.is_some_and(|write| fetch_key(store, &write.head.key, false) == Availability::Pending)
+    });
+    let must_wait = are_pending.next() == Some(true);
+    are_pending.take_while(|_| must_wait).for_each(drop);
+    must_wait
 }

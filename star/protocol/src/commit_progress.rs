@@ -14,10 +14,7 @@ use star_core::{
     view::Symptom,
 };
 
-use crate::{
-    config::NodeConfig,
-    replica::{Buffered, Replica},
-};
+use crate::{config::NodeConfig, replica::Replica, uncommitted_writes::Buffered};
 
 /// A write may wait this long for one server, beside the transfer of values.
 const OVERDUE_AFTER: Duration = Duration::from_secs(1);

@@ -89,7 +89,7 @@ fn needs_ticks(replica: &Replica, store: &impl Store, next_tick_ms: impl Fn() ->
         || !replica.view.is_settled()
         || replica.view.is_lost()
         || replica.moved.is_removing()
-        || matches!(replica.disk.attachment, Attachment::Requested(_) | Attachment::Snapshotting)
-        || replica.disk.value_repairs.running().next().is_some()
+        || matches!(replica.journal.attachment(), Attachment::Requested(_) | Attachment::Snapshotting)
+        || replica.value_repairs.running().next().is_some()
         || (replica.view.is_leader() && catalog.has_deadlines() && catalog.due(next_tick_ms()).next().is_some())
 }

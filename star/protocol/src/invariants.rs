@@ -7,15 +7,13 @@ mod runtime;
 
 use star_core::{
     ids::{Epoch, Seq, ServerId, StarId},
-    key::Key,
     store::Store,
 };
 
 pub(crate) use self::runtime::Watermarks;
 pub use self::runtime::{Invariant, Violation};
-use super::{
+use crate::{
     context::{OwnWrites, Shared},
-    message::{Remembered, Stamp},
     replica::Replica,
 };
 
@@ -46,84 +44,6 @@ pub struct Observation<'a> {
     pub buffered: usize,
 }
 
-impl Replica {
-    /// What this server holds of the star.
-    pub fn observe(&self, me: ServerId) -> Observation<'_> {
-        Observation {
-            star: self.star,
-            epoch: self.view.epoch,
-            founded: self.view.founded,
-            resumed: self.view.resumed.map_or(Epoch(0), |resumed| resumed.epoch),
-            installed: self.installed,
-            serving: self.serves(me),
-            members: &self.view.members,
-            ready: self.order.ready(),
-            committed: self.order.committed(),
-            base: self.base,
-            buffered: self.buffer.len(),
-        }
-    }
-
-    /// The stamps after `after` that are not committed, with their seqs.
-    pub fn stamps_from(&self, after: Seq) -> impl Iterator<Item = (Seq, &Stamp)> {
-        self.order.iter_after(after.max(self.order.committed()))
-    }
-
-    /// What is remembered of typed clients as of `committed`: the same at every member.
-    pub fn settled_results(&self) -> Vec<Remembered> {
-        self.sessions.settled()
-    }
-
-    /// The keys with a change under way, and its seq.
-    pub fn dirty_keys(&self) -> impl Iterator<Item = (&Key, Seq)> {
-        self.dirty.iter().map(|(key, dirty)| (key, dirty.last))
-    }
-
-    /// What is wrong with this replica, if anything.
-    pub(crate) fn check<S: Store>(&self, store: &S) -> Result<(), String> {
-        let star = self.star;
-        let (committed, ready, last) = (self.order.committed(), self.order.ready(), self.order.last());
-        if !(committed <= ready && ready <= last) {
-            return Err(format!("star {star}: committed {committed} <= ready {ready} <= last {last} does not hold"));
-        }
-        let mut changed = std::collections::BTreeMap::new();
-        for (seq, stamp) in self.order.iter_ready() {
-            if !stamp.is_remembered() {
-                continue;
-            }
-            let Some(write) = self.buffer.get(&stamp.write).filter(|write| write.is_complete()) else {
-                return Err(format!("star {star}: seq {seq} is ready, but its write {:?} is not here", stamp.write));
-            };
-            if stamp.effect().is_some() {
-                changed.insert(&write.head.key, seq);
-            }
-        }
-        self.dirty.check(star, &changed, store)?;
-        for write in self.buffer.values() {
-            let id = write.head.id;
-            if let Some(seq) = write.seq
-                && self.order.get(seq).map(|stamp| stamp.write) != Some(id)
-            {
-                return Err(format!("star {star}: write {id:?} has seq {seq}, but the log does not have it there"));
-            }
-            // Its origin says it again in this epoch, or is gone and nobody ever will: then it would stay for good.
-            if self.installed && self.is_stale(write) {
-                return Err(format!(
-                    "the buffer drains: star {star}: write {id:?} has no stamp, came in epoch {} and is still here in \
-                     epoch {}",
-                    write.epoch, self.view.epoch
-                ));
-            }
-        }
-        if let Some((seq, _)) = self.reads.waiting.first_key_value()
-            && *seq <= committed
-        {
-            return Err(format!("star {star}: a read waits for seq {seq}, which is committed ({committed})"));
-        }
-        Ok(())
-    }
-}
-
 /// Checks the counters of a server against its replicas.
 pub(crate) fn check_counters(shared: &Shared, replicas: &[Replica]) -> Result<(), String> {
     let mut held = OwnWrites::default();
@@ -132,10 +52,54 @@ pub(crate) fn check_counters(shared: &Shared, replicas: &[Replica]) -> Result<()
     if held != shared.own {
         return Err(format!("buffer accounting: {held:?} are in flight, but the counters are {:?}", shared.own));
     }
-    let held: usize = replicas.iter().map(|replica| replica.reads.disk.assembling_bytes()).sum();
+    let held: usize = replicas.iter().map(|replica| replica.reads.assembling_bytes()).sum();
     let counted = shared.assembling_bytes;
     if held != counted {
         return Err(format!("{held} bytes of responses are being assembled, but the counter is {counted}"));
+    }
+    Ok(())
+}
+
+/// What is wrong with this replica, if anything.
+pub(crate) fn check_replica<S: Store>(replica: &Replica, store: &S) -> Result<(), String> {
+    let star = replica.star;
+    let (committed, ready, last) = (replica.order.committed(), replica.order.ready(), replica.order.last());
+    if !(committed <= ready && ready <= last) {
+        return Err(format!("star {star}: committed {committed} <= ready {ready} <= last {last} does not hold"));
+    }
+    let mut changed = std::collections::BTreeMap::new();
+    for (seq, stamp) in replica.order.iter_ready() {
+        if !stamp.is_remembered() {
+            continue;
+        }
+        let Some(write) = replica.buffer.get(&stamp.write).filter(|write| write.is_complete()) else {
+            return Err(format!("star {star}: seq {seq} is ready, but its write {:?} is not here", stamp.write));
+        };
+        if stamp.effect().is_some() {
+            changed.insert(&write.head.key, seq);
+        }
+    }
+    replica.dirty.check(star, &changed, store)?;
+    for write in replica.buffer.values() {
+        let id = write.head.id;
+        if let Some(seq) = write.seq
+            && replica.order.get(seq).map(|stamp| stamp.write) != Some(id)
+        {
+            return Err(format!("star {star}: write {id:?} has seq {seq}, but the log does not have it there"));
+        }
+        // Its origin says it again in this epoch, or is gone and nobody ever will: then it would stay for good.
+        if replica.installed && replica.view.is_stale(write) {
+            return Err(format!(
+                "the buffer drains: star {star}: write {id:?} has no stamp, came in epoch {} and is still here in \
+                     epoch {}",
+                write.epoch, replica.view.epoch
+            ));
+        }
+    }
+    if let Some(seq) = replica.reads.first_awaited()
+        && seq <= committed
+    {
+        return Err(format!("star {star}: a read waits for seq {seq}, which is committed ({committed})"));
     }
     Ok(())
 }

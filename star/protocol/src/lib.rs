@@ -1,20 +1,16 @@
 //! The Star protocol as pure code: no clock, socket, task, thread or random source.
 //!
-//! [`StarNode`] is one server: it holds a [`replica::Replica`] for each star, the store, and the lease. The modules
-//! follow the life of a write. `propagate` brings it to the leader, and `leader` gives it its place and version. `replicate`
-//! brings it to every member, `commit` applies it, and `read` answers from what was applied. `takeover` carries all of this over
-//! a change of view, and `retransmit` sends again what a broken link lost. The whole design is in `DESIGN/star.md`.
-//!
-//! `catch_up`, `repair`, `moved` and `cold_keys` each connect the replica to types in their submodules, which own their state
-//! and return decisions.
+//! [`StarNode`] is one server: it holds a [`replica::Replica`] for each star, the store, and the lease. `replica` follows the life of a
+//! write, from its origin to its commit, and carries it over a change of view. The other modules have the types that own the state of a
+//! replica or a server. The whole design is in `DESIGN/star.md`.
 
 #![allow(clippy::inline_always, reason = "a write is large, and is moved at each call on its way into the buffer")]
 
 mod acks;
+mod blocked_journal;
 mod catch_up;
 mod chain;
 mod cold_keys;
-mod commit;
 mod commit_order;
 mod commit_progress;
 pub mod config;
@@ -22,7 +18,6 @@ mod context;
 mod idle;
 pub mod invariants;
 mod journal;
-mod leader;
 mod list;
 mod membership;
 pub mod message;
@@ -40,7 +35,6 @@ mod record;
 mod recovered_tail;
 mod repair;
 pub mod replica;
-mod replicate;
 mod resume;
 mod retransmit;
 pub mod salvage;
@@ -50,7 +44,6 @@ mod slow;
 mod sounding;
 mod space;
 mod status;
-mod takeover;
 #[cfg(test)]
 mod test_cluster;
 mod uncommitted_writes;

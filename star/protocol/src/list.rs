@@ -4,18 +4,12 @@ use std::collections::BTreeSet;
 
 use star_core::{error::ErrorCode, ids::ServerId, message::ResponseBody, replication::lists::List, store::Store};
 
-use super::{
+use crate::{
     config::NodeConfig,
     context::{Context, Io, Shared},
-    replica::{Replica, Waiter},
+    read::Waiter,
+    replica::Replica,
 };
-
-impl Replica {
-    /// The last change under way to a key that begins with `prefix`, if there is any; the list waits for it.
-    fn last_change_under(&self, prefix: &str) -> Option<star_core::Seq> {
-        self.dirty.iter().filter(|(key, _)| key.as_str().starts_with(prefix)).map(|(_, dirty)| dirty.last).max()
-    }
-}
 
 /// Answers a list once the writes that are under way now are committed.
 pub(crate) fn begin_list(
@@ -36,7 +30,7 @@ pub(crate) fn begin_list(
         if may_wait && let Some(seq) = replica.last_change_under(&list.prefix) {
             replica.touch(shared);
             replica.leader_link.ask_for_commits(shared.now);
-            replica.wait(seq, Waiter::List(number));
+            replica.reads.wait(seq, Waiter::List(number));
             waits_for.insert(replica.star);
         }
     }
@@ -50,7 +44,7 @@ pub(crate) fn refuse_list(
     cx: &mut Context<'_, impl Io>,
 ) -> Option<ResponseBody> {
     let mut refusal =
-        list.stars.iter().find_map(|star| cx.touch(&mut replicas[usize::from(star.0)]).refuse_service(cx))?;
+        list.stars.iter().find_map(|star| cx.touch(&mut replicas[usize::from(star.0)]).view.refuse_service(cx))?;
     if let ResponseBody::Error(failure) = &mut refusal
         && failure.code == ErrorCode::NotServing
     {

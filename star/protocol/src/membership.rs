@@ -1,11 +1,24 @@
-//! A replica's view, and this server's role in it.
+//! A replica's view and this server's role in it: whom it sends to, whose messages count, and whether it serves clients.
 
 use std::ops::Deref;
 
+use bytes::Bytes;
 use star_core::{
-    View,
+    Failure, FailureKind, View,
+    admission::no_lease,
+    error::ErrorCode,
     ids::{Epoch, ServerId, StarId},
+    message::ResponseBody,
+    protocol::Effects,
     view::Resumed,
+};
+
+use crate::{
+    config::Bug,
+    context::{Context, Io},
+    message::{Body, Message},
+    peer_batch::{Kind, Section},
+    uncommitted_writes::Buffered,
 };
 
 /// The view that a replica acts on. The role and the peers change only together with it.
@@ -59,6 +72,92 @@ impl Membership {
     #[inline]
     pub(crate) fn is_serving(&self) -> bool {
         self.is_serving
+    }
+
+    pub(crate) fn message(&self, body: Body) -> Message {
+        Message { star: self.star, epoch: self.epoch, body, tail: Bytes::new() }
+    }
+
+    /// Returns the header of a section of a batch in this epoch.
+    pub(crate) fn section(&self, kind: Kind) -> Section {
+        Section { star: self.star, epoch: self.epoch, kind }
+    }
+
+    pub(crate) fn send(&self, cx: &mut Context<'_, impl Io>, to: ServerId, body: Body) {
+        cx.effects.send(to, &self.message(body));
+    }
+
+    pub(crate) fn send_with_tail(&self, cx: &mut Context<'_, impl Io>, to: ServerId, body: Body, tail: Bytes) {
+        if matches!(body, Body::Changes { .. }) {
+            cx.shared.probes.record_copy(cx.now, tail.len());
+        }
+        cx.effects.send(to, &Message { star: self.star, epoch: self.epoch, body, tail });
+    }
+
+    pub(crate) fn broadcast(&self, cx: &mut Context<'_, impl Io>, body: Body) {
+        cx.effects.broadcast(self.peers(), &self.message(body));
+    }
+
+    /// Whether what this server says in an epoch, which is none to come, counts here.
+    pub(crate) fn listens_to(&self, cx: &mut Context<'_, impl Io>, from: ServerId, epoch: Epoch) -> bool {
+        let is_known = self.is_member(from) || self.learners.contains(&from);
+        cx.shared.counters.ignored_old_epoch += u64::from(epoch < self.epoch);
+        cx.shared.counters.ignored_stranger += u64::from(epoch == self.epoch && !is_known);
+        epoch == self.epoch && is_known
+    }
+
+    /// Why this server can do nothing for a client of this star now, if so.
+    #[inline]
+    pub(crate) fn refuse_service(&self, cx: &Context<'_, impl Io>) -> Option<ResponseBody> {
+        let joins = cx.config.has_bug(Bug::JoiningServesReads) && self.is_member(cx.me());
+        if !self.is_serving() && !joins {
+            return Some(self.not_serving_error(cx));
+        }
+        (!cx.lease_valid()).then(|| no_lease(&cx.config.name))
+    }
+
+    #[cold]
+    fn not_serving_error(&self, cx: &Context<'_, impl Io>) -> ResponseBody {
+        let (me, star) = (&cx.config.name, self.star);
+        let others = self.serving().filter(|member| *member != cx.me());
+        let text = match cx.shared.cluster.as_ref().map(|cluster| cluster.names(others)) {
+            Some(names) if !names.is_empty() => format!("server {me} does not serve star {star}: ask one of {names}"),
+            _ if let Some(why) = cx.shared.cluster.as_ref().and_then(|cluster| cluster.why_blocked(self)) => {
+                format!("star {star} is not served: {why}")
+            }
+            _ => format!("server {me} has no view of star {star} with a serving member; try another server"),
+        };
+        ResponseBody::error(ErrorCode::NotServing, text)
+    }
+
+    /// Returns the response to a request that needs an unreadable part of the index.
+    pub(crate) fn index_damage_error(&self, cx: &Context<'_, impl Io>) -> ResponseBody {
+        let what = format!("the key index of star {} is damaged on the disk of {}", self.star, cx.config.name);
+        if self.peers().is_empty() {
+            let advice = "Its other keys are served. `star status` names the next command";
+            let text = format!("{what}, and no other server serves that star. {advice}");
+            ResponseBody::Error(Failure::new(ErrorCode::Damaged, text).with_kind(FailureKind::IndexDamaged))
+        } else {
+            ResponseBody::error(ErrorCode::NotServing, format!("{what}. Try another server"))
+        }
+    }
+
+    pub(crate) fn is_served(&self) -> bool {
+        !self.members.is_empty() && self.last_holders.is_empty()
+    }
+
+    /// Whether the cluster's document says of servers outside this view that their logs have every committed write. Nothing may be
+    /// committed then. The planner removes them with the next epoch.
+    pub(crate) fn has_last_holders(&self, cx: &Context<'_, impl Io>) -> bool {
+        cx.shared.cluster.as_ref().is_some_and(|cluster| {
+            let is_recorded = |id: &ServerId| cluster.server(*id).is_some_and(|one| one.held.contains_key(&self.star));
+            self.last_holders.iter().any(is_recorded)
+        })
+    }
+
+    /// Whether a write has no stamp and came before this epoch, from somebody else.
+    pub(crate) fn is_stale(&self, write: &Buffered) -> bool {
+        write.seq.is_none() && write.epoch < self.epoch && !write.is_own
     }
 }
 

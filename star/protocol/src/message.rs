@@ -1,5 +1,5 @@
 //! What the servers of a star say to one another. Every message names its star and epoch; messages of older epochs are
-//! ignored, those of newer ones are kept until this server has the view (see `takeover`).
+//! ignored, those of newer ones are kept until this server has the view (see `Replica::adopt`).
 //!
 //! All messages may be lost or come twice: each is idempotent, and `retransmit` sends again what may be missing.
 

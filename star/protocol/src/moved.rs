@@ -3,27 +3,25 @@
 //! The journal first records that the copy is void, so that no restart trusts a part of it. The objects are then removed in small
 //! steps. `DESIGN/decisions/0049-a-moved-star-is-dropped-after-proof.md` has the safety argument.
 //!
-//! [`DropProgress`] decides. This file passes facts to it, and carries out its decisions.
+//! [`DropProgress`] decides. The replica carries out its decisions.
 
-mod bug;
 mod progress;
 
 use std::time::Duration;
 
-use star_core::store::{Store, prelude::*};
 use star_core::{
-    ids::{Seq, ServerId},
+    ids::ServerId,
     storage::MovedStar,
+    store::{Store, prelude::*},
     time::Time,
     view::Standing,
 };
 
-pub(crate) use self::progress::DropProgress;
-use self::progress::{ASKS_PER_GRACE, Obstacle, has_moved, verify_copy};
-pub use self::{bug::DropBug, progress::CopyState};
+pub use self::progress::CopyState;
+use self::progress::{ASKS_PER_GRACE, has_moved};
+pub(crate) use self::progress::{DropProgress, Obstacle, verify_copy};
 use crate::{
     context::{Context, Facts, Io, Shared},
-    journal::Attachment,
     message::Body,
     replica::Replica,
 };
@@ -55,63 +53,6 @@ pub(crate) struct Drops {
     next_round: Time,
     /// Unless their space is reclaimed: when the last of them was removed, or a star last moved since.
     reclaim_after: Option<Time>,
-}
-
-impl Replica {
-    /// Starts to collect confirmations again, because the view has changed.
-    pub(crate) fn restart_drop(&mut self, cx: &mut Context<'_, impl Io>) {
-        self.moved.on_view(&cx.facts(self.star, &self.view, self.order.committed()));
-        if !self.serves(cx.me()) {
-            cx.store.forget_verification(self.star);
-        }
-    }
-
-    /// Returns the state of this member's copy, for a server that wants to drop its own.
-    pub(crate) fn copy_state(&self, cx: &mut Context<'_, impl Io>) -> CopyState {
-        let relies_on_journal = cx.shared.cluster.as_ref().is_some_and(|cluster| cluster.relies_on_journals());
-        let is_imported = !relies_on_journal || cx.store.journal_usage().is_none_or(|journal| journal.counts);
-        let is_complete =
-            self.serves(cx.me()) && cx.lease_valid() && self.installed && self.order.committed() >= self.base;
-        let is_on_disk =
-            self.disk.attachment == Attachment::Attached && self.has_synced(cx.config, self.base) && is_imported;
-        if is_complete && is_on_disk { verify_copy(cx.store, cx.config, self.star) } else { CopyState::Unsynced }
-    }
-
-    /// Returns why the members are not asked for their copies.
-    fn obstacle_to_asking<S>(&self, facts: &Facts<'_, S>, policy: DropPolicy) -> Option<Obstacle> {
-        let is_in_recovery =
-            self.is_in_doubt() || self.disk.attachment != Attachment::Attached || self.disk.log_repair.is_some();
-        if is_in_recovery { Some(Obstacle::Recovery) } else { self.moved.obstacle(facts, policy) }
-    }
-
-    /// Gives up the copy's place in the order, in the journal and in the store's progress record.
-    fn void_copy(&mut self, cx: &mut Context<'_, impl Io>) {
-        if !cx.config.has_bug(DropBug::OrderKept) {
-            self.journal_reset(cx);
-            self.leave(cx);
-            self.clear_progress_record(cx);
-            self.forget_order(cx);
-            self.reset(cx);
-        }
-        self.moved.begin_removal();
-    }
-
-    fn remove_some(&mut self, cx: &mut Context<'_, impl Io>, drops: &mut Drops) {
-        let count = cx.store.drop_objects(self.star, cx.config.part_entries);
-        drops.objects += count as u64;
-        drops.reclaim_after = Some(cx.now);
-        if count >= cx.config.part_entries {
-            return;
-        }
-        self.moved.end_removal();
-        if cx.config.is_durable && self.disk.attachment == Attachment::Attached {
-            if self.order.committed() == Seq(0) {
-                // A snapshot may have been taken meanwhile. A replay must not keep the objects that it has.
-                self.journal_reset(cx);
-            }
-            cx.store.request_snapshot(self.star);
-        }
-    }
 }
 
 impl Drops {
@@ -147,7 +88,7 @@ impl Drops {
                 replica.obstacle_to_asking(&facts, policy).or(own_join).is_none() && now < cx.shared.lease_until;
             cx.touch(replica);
             if may_ask || is_drained {
-                replica.view.members.iter().for_each(|to| replica.send(cx, *to, Body::AskCopy));
+                replica.view.members.iter().for_each(|to| replica.view.send(cx, *to, Body::AskCopy));
             }
             if !may_ask {
                 replica.moved.restart_grace();
@@ -166,6 +107,12 @@ impl Drops {
             self.reclaim_after = None;
             cx.store.reclaim_space();
         }
+    }
+
+    /// Counts objects that were just removed.
+    pub(crate) fn record_removal(&mut self, now: Time, count: usize) {
+        self.objects += count as u64;
+        self.reclaim_after = Some(now);
     }
 }
 
@@ -186,7 +133,7 @@ fn own_join<'a, S: Store + 'a>(
     replicas: &'a [Replica],
     facts: impl Fn(&'a Replica) -> Facts<'a, S>,
 ) -> Option<Obstacle> {
-    let is_joining = |one| facts(one).is_joining() && !one.copy.learner.join().has_stalled();
+    let is_joining = |one| facts(one).is_joining() && !one.learner.join().has_stalled();
     (store.has_disk_room() && replicas.iter().any(is_joining)).then_some(Obstacle::OwnJoin)
 }
 
@@ -218,4 +165,32 @@ pub(crate) fn moved_stars<'a, S: Store + 'a>(
         Some(MovedStar { star: one.star, reason, unconfirmed })
     };
     replicas.iter().filter_map(describe).collect()
+}
+
+/// A bug in dropping a moved star that can be planted, to prove that the checks find it.
+///
+/// It has an effect only with the cargo feature `planted-bugs`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DropBug {
+    /// A copy is dropped although some member has not confirmed its own.
+    UnconfirmedMemberIgnored,
+    /// A member confirms a copy with damaged values.
+    DamageIgnored,
+    /// A copy is dropped although the star has fewer members than it should.
+    MissingReplicaIgnored,
+    /// The objects are removed, but the server and its journal keep their place in the order.
+    OrderKept,
+    /// A server that joins again copies objects while it still removes those of the star.
+    CatchUpDuringDrop,
+}
+
+impl DropBug {
+    /// All of them.
+    pub const ALL: [Self; 5] = [
+        Self::UnconfirmedMemberIgnored,
+        Self::DamageIgnored,
+        Self::MissingReplicaIgnored,
+        Self::OrderKept,
+        Self::CatchUpDuringDrop,
+    ];
 }

@@ -31,7 +31,7 @@ use star_core::{
     view::{Claim, Offer, Symptom},
 };
 
-use super::{
+use crate::{
     catch_up::{is_retry_due, learns_without_space, stall},
     cold_keys::{IndexBug, fetch_scan, index_damaged_since},
     commit_order::end_of_order,
@@ -39,7 +39,7 @@ use super::{
     config::{Bug, NodeConfig},
     context::{Context, Facts, Shared},
     idle::Activity,
-    invariants::{Violation, check_counters},
+    invariants::{Violation, check_counters, check_replica},
     journal::{
         Attachment, Journal, JournalBug, NoEffects, RecoverError, Recovered, Recovery, SnapshotPart,
         acknowledge_synced, salvage_snapshot, start_snapshot,
@@ -50,10 +50,11 @@ use super::{
     objects::{Arrived, ObjectRequests, Step},
     peer_batch::{continue_lap, sections},
     read::Read,
-    replica::{Buffered, Replica},
+    replica::Replica,
     sounding::Sounder,
     space::Allowance,
     status::{Counters, PlaneStatus, copy_report, shard_status},
+    uncommitted_writes::Buffered,
     write_queue::{QueuedWrite, too_many_writes},
 };
 
@@ -98,9 +99,9 @@ impl<S: Store> StarNode<S> {
     pub fn new(config: NodeConfig, store: S) -> Self {
         let recalled = |star| {
             let mut replica = Replica::new(star);
-            replica.load_progress_record(store.noted(star));
+            replica.recorded.load(store.noted(star));
             if store.noted(star).is_some() {
-                replica.mark_discontinuity();
+                replica.journal.mark_discontinuity();
             }
             replica
         };
@@ -167,7 +168,7 @@ impl<S: Store> StarNode<S> {
     ) -> Result<(), RecoverError> {
         let replica = self.replicas.get_mut(usize::from(star.0));
         // Without a repair, the log alone has rebuilt the star.
-        let Some(repair) = replica.and_then(|replica| replica.disk.log_repair.as_deref_mut()) else { return Ok(()) };
+        let Some(repair) = replica.and_then(|replica| replica.log_repair.as_deref_mut()) else { return Ok(()) };
         salvage_snapshot(repair, &self.store, star, state, is_in_log, parts)
     }
 
@@ -229,7 +230,7 @@ impl<S: Store> StarNode<S> {
 
     /// Why this server must restart, if it must.
     pub fn failure(&self) -> Option<String> {
-        let star = self.replicas.iter().find(|replica| replica.disk.attachment == Attachment::Failed)?.star;
+        let star = self.replicas.iter().find(|replica| replica.journal.attachment() == Attachment::Failed)?.star;
         Some(format!(
             "its journal lacks writes of star {star} that other servers have committed, so it is an older copy or was truncated. \
              Restart the server: it then treats the star as damaged"
@@ -316,7 +317,7 @@ impl<S: Store> StarNode<S> {
     /// What is wrong with this server, if anything.
     pub fn check(&self) -> Result<(), String> {
         check_counters(&self.shared, &self.replicas)?;
-        self.replicas.iter().try_for_each(|replica| replica.check(&self.store))?;
+        self.replicas.iter().try_for_each(|replica| check_replica(replica, &self.store))?;
         // Last, so that the checks above, which say more, describe what they also find.
         self.violation().map_or(Ok(()), |violation| Err(violation.to_string()))
     }
@@ -510,7 +511,7 @@ impl<S: Store> StarNode<S> {
         }
         if let Some((star, sounding)) = self.sounder.on_tick(self.shared.now, &self.config, &self.replicas) {
             let (replica, mut cx) = self.parts(star, effects);
-            replica.broadcast(&mut cx, sounding);
+            replica.view.broadcast(&mut cx, sounding);
         }
     }
 
@@ -521,7 +522,7 @@ impl<S: Store> StarNode<S> {
             for peer in replica.view.peers() {
                 if !told.contains(peer) {
                     told.push(*peer);
-                    replica.send(cx, *peer, Body::SlowLinks { from: senders.to_vec() });
+                    replica.view.send(cx, *peer, Body::SlowLinks { from: senders.to_vec() });
                 }
             }
         });
@@ -575,7 +576,8 @@ impl<S: Store> StarNode<S> {
         let lost = cluster.iter().flat_map(|cluster| cluster.stars.iter().filter(is_lost)).map(|view| view.star);
         let offered = me.iter().flat_map(|me| me.claims.iter().chain(&me.doubtful)).map(|claim| claim.star);
         let undecided: BTreeSet<StarId> = lost.chain(offered).collect();
-        let is_decided = |replica: &&Replica| replica.is_journal_in_doubt() && !undecided.contains(&replica.star);
+        let is_decided =
+            |replica: &&Replica| replica.recorded.is_journal_in_doubt() && !undecided.contains(&replica.star);
         let decided: Vec<StarId> = self.replicas.iter().filter(is_decided).map(|replica| replica.star).collect();
         for star in decided {
             let (replica, mut cx) = self.parts(star.0.into(), effects);
@@ -583,7 +585,7 @@ impl<S: Store> StarNode<S> {
         }
         // The next start would treat a last holder's log end as exact, even that of an empty log.
         let is_last_holder = me.is_some_and(|me| !me.held.is_empty());
-        if !is_last_holder && !self.replicas.iter().any(Replica::is_journal_in_doubt) {
+        if !is_last_holder && !self.replicas.iter().any(|replica| replica.recorded.is_journal_in_doubt()) {
             self.shared.journal.is_in_doubt = false;
             self.store.settle_journal();
         }
@@ -602,7 +604,7 @@ impl<S: Store> StarNode<S> {
         while let Some(key) = due.next_key(&self.store) {
             let (replica, mut cx) = self.parts(key.star(self.config.stars).0.into(), effects);
             if replica.view.exists() {
-                replica.repair_value(&mut cx, &key);
+                replica.value_repairs.repair(&mut cx, &replica.view, &replica.order, &key);
             }
             self.shared.repair_pass.advance(key);
         }
@@ -664,7 +666,7 @@ impl<S: Store> StarNode<S> {
                 let is_damaged = |star: &&StarId| index_damaged_since(&self.store, **star).is_some();
                 let star = list.stars.iter().find(is_damaged).map_or(0, |star| usize::from(star.0));
                 let (replica, cx) = self.parts(star, effects);
-                let error = replica.index_damage_error(&cx);
+                let error = replica.view.index_damage_error(&cx);
                 return effects.reply(list.token, &error, &[]);
             }
         }
@@ -747,7 +749,7 @@ impl<S: Store> StarNode<S> {
 
     /// Returns the stalled joins, each with its time without progress.
     fn timed_stalled_joins(&self) -> Vec<(StalledJoin, Duration)> {
-        self.replicas.iter().filter_map(|replica| replica.stalled_join(&self.facts(replica))).collect()
+        self.replicas.iter().filter_map(|replica| stall::stalled_join(replica, &self.facts(replica))).collect()
     }
 
     /// Returns the status of the control plane, with the warnings of the protocol and the store.
@@ -763,7 +765,7 @@ impl<S: Store> StarNode<S> {
     }
 
     /// This server's status.
-    fn status(&self) -> ServerStatus {
+    pub(crate) fn status(&self) -> ServerStatus {
         let (mut counters, readers) = (self.shared.counters, self.store.readers_usage());
         counters.reads_clean += readers.map_or(0, |readers| readers.reads);
         ServerStatus {
@@ -1003,7 +1005,7 @@ impl<S: Store + 'static> Hosted for StarNode<S> {
         let is_member = || self.replicas.iter().any(|replica| replica.view.is_member(self.config.me));
         let retries = |since: Time| !self.store.has_disk_room() && !is_member() && is_retry_due(since, self.shared.now);
         // A member without memory for a stamped write blocks its star as a full disk does, and leaves in the same way.
-        let stalled = || self.replicas.iter().filter_map(|replica| replica.stalled_since(self.shared.now)).min();
+        let stalled = || self.replicas.iter().filter_map(|replica| replica.space.stalled_since(self.shared.now)).min();
         self.store.disk_trouble().filter(|since| !retries(*since)).or_else(stalled)
     }
 

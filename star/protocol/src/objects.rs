@@ -2,44 +2,29 @@
 //! `DESIGN/objects.md` explains.
 
 mod assembly;
-mod bug;
 mod chunks;
-mod early_collection;
-mod expiry;
 mod guards;
 mod requests;
+mod stamped;
 mod wall_clock;
 mod write_time;
 
-use bytes::Bytes;
 use star_core::{
-    ids::RequestId,
-    key::Key,
-    message::{Condition, ResponseBody},
     object::Trailer,
-    replication::requests::{NewWrite, Operation},
-    store::{Modified, Store, StoredEncoding, prelude::*},
+    replication::requests::Operation,
+    store::{Store, StoredEncoding},
 };
 
-pub use self::bug::ObjectBug;
-use self::guards::Guards;
 pub(crate) use self::{
     assembly::Assembly,
-    chunks::Collector,
-    expiry::Expiration,
-    guards::GuardChanges,
+    chunks::{Collector, reports_readers},
+    guards::{GuardChanges, Guards},
     requests::{Arrived, ObjectRequests, Step},
+    stamped::Stamped,
     wall_clock::WallClock,
     write_time::WriteClock,
 };
-use crate::{
-    context::{Context, Io},
-    replica::{Buffered, Replica},
-    space::Allowance,
-};
-
-/// The leader starts no delete of its own while this many of the star's writes are uncommitted, so that clients' writes come first.
-const UNCOMMITTED_MAX: u64 = 4096;
+use crate::uncommitted_writes::Buffered;
 
 /// Returns the trailer of an uncommitted write.
 pub(crate) fn trailer_of<'s>(store: &'s impl Store, write: &Buffered) -> Option<Trailer<'s>> {
@@ -47,76 +32,77 @@ pub(crate) fn trailer_of<'s>(store: &'s impl Store, write: &Buffered) -> Option<
     Trailer::split(store.placed(write.place.filter(|_| is_extended)?)).map(|(_, trailer)| trailer)
 }
 
-impl Replica {
-    #[inline]
-    fn guards<'a>(&'a self, store: &'a impl Store, stars: u16) -> Guards<'a> {
-        let Self { guard_changes: changes, dirty, .. } = self;
-        Guards {
-            catalog: store.catalog(self.star),
-            changes,
-            committed: self.order.committed(),
-            dirty,
-            star: self.star,
-            stars,
-        }
-    }
+/// A bug that can be planted, to prove that the checks find it. It has an effect only with the cargo feature `planted-bugs`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum ObjectBug {
+    /// The leader accepts an object without looking for its chunks.
+    ChunksNotChecked,
+    /// The leader accepts an object although the delete of one of its chunks is stamped.
+    UncommittedDeleteIgnored,
+    /// The leader deletes a chunk although an object that references it is stamped.
+    UncommittedReferenceIgnored,
+    /// The leader stamps the delete of a chunk that was started earlier, without looking for references again.
+    ReferencesNotRechecked,
+    /// Chunks without references are never deleted.
+    GarbageKept,
+    /// A member responds "not found" for an object that is due by its own clock.
+    ExpiredByOwnClock,
+    /// A member returns an object that is due, without asking the leader.
+    DueObjectServed,
+    /// The delete of an expired object does not name its version.
+    ExpiryUnconditional,
+    /// The leader judges expiry by its own clock alone.
+    OwnClockTrusted,
+    /// A hold references no runs.
+    HoldKeepsNothing,
+    /// Due objects stay until a request needs them.
+    ExpiredOnlyByReads,
+    /// A read that waits for a write returns its object, although that was due before the read.
+    UncommittedDeadlineIgnored,
+    /// A leader that cannot delete a due object yet returns it.
+    ReadNotPostponed,
+    /// The leader judges a condition without deleting a due object first.
+    ConditionSeesDueObject,
+    /// A server computes deadlines from its own clock alone.
+    DeadlineByOwnClock,
+    /// A server computes a deadline although it knows the clocks of no majority.
+    DeadlineWithoutMajority,
+    /// The leader accepts a write whose fence has ended.
+    FenceIgnored,
+    /// A server that catches up does not get the times of plain values.
+    TimesNotCopied,
+    /// An origin ignores the times of other origins' writes.
+    EarlierTimesIgnored,
+    /// Chunks are collected at once although a reader has just got their runs.
+    ReadersNotRecorded,
+    /// Only the clocks of the shards' members count.
+    OnlyMembersClocks,
+    /// A single server follows a jump of its clock.
+    JumpFollowed,
+}
 
-    /// Returns the response to a native write that its bucket's guard forbids. A restore applies the bucket's rules itself.
-    #[inline]
-    pub(crate) fn refuse_native(
-        &self,
-        cx: &Context<'_, impl Io>,
-        key: &Key,
-        condition: Condition,
-    ) -> Option<ResponseBody> {
-        let guards = self.guards(cx.store, cx.config.stars);
-        let is_upgrading = cx.shared.cluster.as_ref().is_some_and(|cluster| cluster.lacks_guards);
-        if !(guards.may_exist() || is_upgrading) || matches!(condition, Condition::Restore { .. }) {
-            return None;
-        }
-        // The guards of a server that does not serve the shard may be outdated.
-        guards.refuse(key, is_upgrading).map(|refusal| self.refuse_service(cx).unwrap_or(refusal))
-    }
-
-    /// Returns the last stamped write that changes a key, unless it is committed.
-    fn latest_write(&self, key: &Key) -> Option<&Buffered> {
-        self.buffer.get(&self.order.get(self.dirty.get(key)?.last)?.write)
-    }
-
-    /// Returns whether this server leads the star, and would stamp a write of its own at once.
-    fn can_delete(&self, cx: &Context<'_, impl Io>) -> bool {
-        self.installed
-            && self.view.is_leader()
-            && self.serves(cx.me())
-            && cx.lease_valid()
-            && !self.copy.write_limits.is_reached(self.order.last())
-    }
-
-    /// Starts a delete that no client has asked for. [`Self::advance`] is due.
-    ///
-    /// After a view change, any later leader may stamp it. So its safety must follow from its condition and the leader's checks.
-    fn delete_internally(&mut self, cx: &mut Context<'_, impl Io>, key: Key, condition: Condition) {
-        let operation = Operation::Delete;
-        let request_id = RequestId::Unnamed;
-        let value = Bytes::new();
-        let write = NewWrite { key, operation, condition, request_id, value, is_admitted: true };
-        self.originate(cx, None, write, None, Allowance::Ordinary, Modified::NONE);
-    }
-
-    /// Deletes expired objects and unreferenced chunks, and continues the reads that wait for chunks or for expiry.
-    pub(crate) fn maintain_objects(&mut self, cx: &mut Context<'_, impl Io>) {
-        self.continue_assemblies(cx);
-        std::mem::take(&mut self.reads.postponed).into_iter().for_each(|read| self.read(cx, read));
-        let was_refused = self.collector.record_shortages(cx.shared.counters.no_space);
-        self.collector.review(cx.now, cx.store.catalog(self.star), cx.config.garbage_delay);
-        self.check_unknown_readers(cx);
-        let last = self.order.last();
-        if self.can_delete(cx) && last.0 - self.order.committed().0 < UNCOMMITTED_MAX {
-            self.expire_due(cx);
-            self.collect_chunks(cx, was_refused);
-        }
-        if self.order.last() > last {
-            self.advance(cx);
-        }
-    }
+impl ObjectBug {
+    /// The bugs that the simulator can plant.
+    pub const ALL: [Self; 20] = [
+        Self::ChunksNotChecked,
+        Self::UncommittedDeleteIgnored,
+        Self::UncommittedReferenceIgnored,
+        Self::ReferencesNotRechecked,
+        Self::GarbageKept,
+        Self::ExpiredByOwnClock,
+        Self::DueObjectServed,
+        Self::ExpiryUnconditional,
+        Self::OwnClockTrusted,
+        Self::HoldKeepsNothing,
+        Self::ExpiredOnlyByReads,
+        Self::UncommittedDeadlineIgnored,
+        Self::ReadNotPostponed,
+        Self::ConditionSeesDueObject,
+        Self::DeadlineByOwnClock,
+        Self::DeadlineWithoutMajority,
+        Self::FenceIgnored,
+        Self::TimesNotCopied,
+        Self::EarlierTimesIgnored,
+        Self::OnlyMembersClocks,
+    ];
 }

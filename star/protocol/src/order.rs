@@ -100,4 +100,8 @@ impl Order {
         self.ready = self.ready.min(self.last());
         (self.last().0 + 1..).map(Seq).zip(cut)
     }
+
+    pub(crate) fn stamps_after(&self, seq: Seq, last: Seq) -> Vec<Stamp> {
+        self.iter_after(seq).take_while(|(seq, _)| *seq <= last).map(|(_, stamp)| *stamp).collect()
+    }
 }

@@ -389,7 +389,7 @@ fn payload(bytes: usize) -> Bytes {
 /// Wraps a body that concerns no star. Every message names one, and receivers drop those without an epoch.
 fn in_any_star(replicas: &[Replica], body: Body) -> Option<Message> {
     let replica = replicas.iter().find(|replica| replica.epoch() > Epoch(0))?;
-    Some(replica.message(body))
+    Some(replica.view.message(body))
 }
 
 #[cfg(test)]

@@ -10,10 +10,13 @@ use star_core::{
     key::Key,
 };
 
-use super::{
+use crate::{
     context::{Context, Io},
+    journal::ShardJournal,
+    membership::Membership,
     message::{Outcome, Stamp},
-    replica::Replica,
+    order::Order,
+    uncommitted_writes::UncommittedWrites,
 };
 
 /// A bug that can be planted, to prove that the checks find it. It has an effect only with the cargo feature `planted-bugs`.
@@ -45,26 +48,30 @@ impl Renumbering {
     pub(crate) fn former_version(&self, key: &Key, version: Version) -> Version {
         self.former.get(key).copied().unwrap_or(version)
     }
-}
 
-impl Replica {
     /// Renumbers the ready writes after `committed`, and records them again. A crash before that is on disk leads to the same versions.
-    pub(crate) fn renumber_recovered_tail(&mut self, cx: &mut Context<'_, impl Io>) -> Renumbering {
+    pub(crate) fn renumber_tail(
+        cx: &mut Context<'_, impl Io>,
+        view: &Membership,
+        order: &mut Order,
+        buffer: &UncommittedWrites,
+        journal: &mut ShardJournal,
+    ) -> Self {
         let cluster = cx.shared.cluster.as_ref().filter(|_| !cx.config.has_bug(RecoveryBug::TailKeepsVersions));
         let floor = cluster.map_or(Version(0), |cluster| cluster.version_floor_after_loss());
-        let mut renumbering = Renumbering { floor, former: BTreeMap::new() };
-        let tail = self.stamps_after(self.order.committed(), self.order.ready());
+        let mut renumbering = Self { floor, former: BTreeMap::new() };
+        let tail = order.stamps_after(order.committed(), order.ready());
         if !tail.iter().filter_map(Stamp::effect).any(|version| version < floor) {
             return renumbering;
         }
-        self.journal_cut(cx, self.order.committed());
-        for (seq, former) in (self.order.committed().0 + 1..).map(Seq).zip(tail) {
-            if let (Some(version), Some(write)) = (former.effect(), self.buffer.get(&former.write)) {
+        journal.record_cut(cx, order, order.committed());
+        for (seq, former) in (order.committed().0 + 1..).map(Seq).zip(tail) {
+            if let (Some(version), Some(write)) = (former.effect(), buffer.get(&former.write)) {
                 renumbering.former.insert(write.head.key.clone(), version);
             }
-            self.order.replace(seq, renumbering.stamp(seq, former));
+            order.replace(seq, renumbering.stamp(seq, former));
         }
-        self.journal_ready(cx, self.order.committed(), None);
+        journal.record_ready(cx, view, order, buffer, order.committed(), None);
         renumbering
     }
 }

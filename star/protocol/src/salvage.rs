@@ -25,6 +25,7 @@ use crate::{
     journal::{Correction, Known, MergedSnapshots, Recovered, SalvagedEntries, SalvagedEntry, SnapshotObject},
     message::Operation,
     node::StarNode,
+    repair,
     replica::Replica,
 };
 
@@ -115,7 +116,7 @@ impl Source {
     /// Takes the result of [`StarNode::try_recover`]. `name` is the server's likely name.
     /// `has_end` is false if the journal may lack its last writes without showing a gap.
     pub fn new(name: String, mut node: StarNode<MemoryStore>, recovered: Recovered, has_end: bool) -> Self {
-        node.each_replica(&mut crate::journal::NoEffects, |replica, cx| replica.ensure_log_repair(cx.store));
+        node.each_replica(&mut crate::journal::NoEffects, |replica, cx| repair::ensure_log_repair(replica, cx.store));
         Self { name, node, recovered, has_end, unreadable: BTreeSet::new() }
     }
 
@@ -158,7 +159,7 @@ impl Source {
 /// A journal records a commit only along with a later record, so these writes may have been acknowledged.
 pub fn with_logged_writes(mut node: StarNode<MemoryStore>) -> MemoryStore {
     node.each_replica(&mut crate::journal::NoEffects, |replica, cx| {
-        if replica.disk.log_repair.is_none() {
+        if replica.log_repair.is_none() {
             replica.commit_to(cx, replica.order.ready());
         }
     });
@@ -185,7 +186,7 @@ fn is_chunk(key: &Key) -> bool {
 }
 
 fn is_complete(replica: &Replica) -> bool {
-    replica.order.ready() >= replica.copy.learner.goal()
+    replica.order.ready() >= replica.learner.goal()
 }
 
 impl<'a> Merged<'a> {
@@ -238,7 +239,7 @@ impl<'a> Merged<'a> {
     /// Returns the source whose committed objects of a star are the best start.
     fn best_prefix(&self, history: &View) -> Option<usize> {
         let replicas = self.sources.iter().map(|source| source.replica(history.star)).enumerate();
-        let has_data = |replica: &Replica| replica.order.committed().max(replica.copy.learner.goal()) > Seq(0);
+        let has_data = |replica: &Replica| replica.order.committed().max(replica.learner.goal()) > Seq(0);
         // If a copy lacks keys, an intact one is better, provided that its log has the writes that the other has committed.
         let lacks_keys = |source: &Source| source.unreadable.contains(&history.star);
         let damaged = self.sources.iter().filter(|source| lacks_keys(source));
@@ -249,7 +250,7 @@ impl<'a> Merged<'a> {
             needed.is_some_and(|needed| last >= needed) && !lacks_keys(source)
         };
         let rank = |source: &Source, replica: &Replica| {
-            let is_current = replica.disk.journaled.taken_over >= history.history();
+            let is_current = replica.journal.taken_over() >= history.history();
             (is_complete(replica), is_current, replaces_damaged(source), replica.order.committed())
         };
         replicas
@@ -282,7 +283,7 @@ impl<'a> Merged<'a> {
         let mut commits = SalvagedEntries::default();
         let mut writes = BTreeMap::<(Seq, Epoch), &'a SalvagedEntry>::new();
         for source in sources {
-            let Some(repair) = source.replica(star).disk.log_repair.as_deref() else { continue };
+            let Some(repair) = source.replica(star).log_repair.as_deref() else { continue };
             repair.salvaged().commits().for_each(|(epoch, seq)| commits.commit(epoch, seq));
             for (seq, epoch, entry) in repair.salvaged().after((Seq(0), Epoch(0))) {
                 if let (Some(version), Some(head)) = (entry.stamp.effect(), &entry.head) {
@@ -307,7 +308,7 @@ impl<'a> Merged<'a> {
         let mut done = prefix;
         let mut written = BTreeMap::new();
         let mut is_base_uncertain =
-            base.is_some_and(|base| !is_complete(base) || base.disk.journaled.taken_over < history.history());
+            base.is_some_and(|base| !is_complete(base) || base.journal.taken_over() < history.history());
         let mut missing = Vec::new();
         for ((seq, epoch), entry) in writes {
             if seq > done && (epoch == latest || commits.is_committed(seq, epoch)) {
@@ -358,7 +359,7 @@ impl<'a> Merged<'a> {
         written: &BTreeMap<&Key, Known>,
     ) -> Seq {
         let stars = self.stars;
-        let repairs = self.sources.iter().filter_map(|source| source.replica(history.star).disk.log_repair.as_deref());
+        let repairs = self.sources.iter().filter_map(|source| source.replica(history.star).log_repair.as_deref());
         let snapshots = repairs.flat_map(|repair| repair.snapshots.decode(cluster, history, stars));
         let snapshots: Vec<_> = snapshots.filter(|snapshot| snapshot.may_be_after(prefix, history)).collect();
         if snapshots.is_empty() {

@@ -12,9 +12,10 @@ use star_core::{
     time::Time,
 };
 
-use super::{
+use crate::{
     config::NodeConfig,
     context::{Context, Io},
+    membership::Membership,
     message::Body,
     replica::Replica,
 };
@@ -60,41 +61,40 @@ pub(crate) fn has_under_way(replicas: &[Replica], bytes: u64) -> bool {
     })
 }
 
-impl Replica {
-    /// With two members there is no way around.
-    fn can_sound(&self, me: ServerId) -> bool {
-        self.installed && self.view.is_member(me) && self.view.peers().len() > 1
+pub(crate) fn on_sounding(
+    cx: &mut Context<'_, impl Io>,
+    view: &Membership,
+    from: ServerId,
+    origin: ServerId,
+    number: u64,
+) {
+    let me = cx.me();
+    // No values go over a slow link, so what comes over it comes soon, and says nothing of how they would.
+    if origin == me || cx.shared.slow.is_slow(from, me) || cx.shared.slow.is_slow(origin, me) {
+        return;
     }
-
-    /// Who passes a sounding on.
-    fn passer_of(&self, origin: ServerId, number: u64) -> Option<ServerId> {
-        let others = || self.view.members.iter().copied().filter(|member| *member != origin);
-        let count = others().count() as u64;
-        others().nth(number.checked_rem(count)? as usize)
-    }
-
-    pub(crate) fn on_sounding(&self, cx: &mut Context<'_, impl Io>, from: ServerId, origin: ServerId, number: u64) {
-        let me = cx.me();
-        // No values go over a slow link, so what comes over it comes soon, and says nothing of how they would.
-        if origin == me || cx.shared.slow.is_slow(from, me) || cx.shared.slow.is_slow(origin, me) {
-            return;
+    let is_slow = if from != origin {
+        cx.shared.slow.on_passed_on(cx.now, origin, number, &cx.config.link_watch)
+    } else if passer_of(view, origin, number) == Some(me) {
+        let sounding = view.message(Body::Sounding { origin, number });
+        for peer in view.peers().iter().filter(|peer| **peer != origin) {
+            cx.effects.send(*peer, &sounding);
         }
-        let is_slow = if from != origin {
-            cx.shared.slow.on_passed_on(cx.now, origin, number, &cx.config.link_watch)
-        } else if self.passer_of(origin, number) == Some(me) {
-            let sounding = self.message(Body::Sounding { origin, number });
-            for peer in self.view.peers().iter().filter(|peer| **peer != origin) {
-                cx.effects.send(*peer, &sounding);
-            }
-            false
-        } else {
-            cx.shared.slow.on_direct(cx.now, origin, number, &cx.config.link_watch)
-        };
-        // If most links to this server were slow, it would not be the links.
-        let slow_after = cx.shared.slow.to(me).count() + 1;
-        if is_slow && 2 * slow_after <= self.view.peers().len() {
-            cx.shared.counters.slow_links_found += 1;
-            cx.shared.slow.avoid(cx.now, origin, me, &cx.config.link_watch);
-        }
+        false
+    } else {
+        cx.shared.slow.on_direct(cx.now, origin, number, &cx.config.link_watch)
+    };
+    // If most links to this server were slow, it would not be the links.
+    let slow_after = cx.shared.slow.to(me).count() + 1;
+    if is_slow && 2 * slow_after <= view.peers().len() {
+        cx.shared.counters.slow_links_found += 1;
+        cx.shared.slow.avoid(cx.now, origin, me, &cx.config.link_watch);
     }
+}
+
+/// Who passes a sounding on.
+fn passer_of(view: &Membership, origin: ServerId, number: u64) -> Option<ServerId> {
+    let others = || view.members.iter().copied().filter(|member| *member != origin);
+    let count = others().count() as u64;
+    others().nth(number.checked_rem(count)? as usize)
 }

@@ -4,9 +4,6 @@
 //! The leader *promises* a write that fits its share of the space that every store has. For any other write it *asks* the members first,
 //! and they allocate the value before they respond. Ordinary writes must leave each member's `reserve` free.
 
-mod blocked_journal;
-mod reserve;
-
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
@@ -14,21 +11,22 @@ use std::{
 
 use star_core::{
     error::ErrorCode,
-    ids::{Seq, ServerId},
+    ids::{Seq, ServerId, StarId},
+    key::Key,
     message::ResponseBody,
     protocol::Effects,
-    store::prelude::*,
+    store::{NoSpace, Place, Store, StoredEncoding, prelude::*},
     time::Time,
 };
 
-use self::blocked_journal::Blockage;
-pub(crate) use self::reserve::Allowance;
 use crate::{
     cold_keys::retry_after_any_flush,
     context::{Context, Io},
-    message::{Body, Operation, WriteHead, WriteId},
-    replica::Replica,
+    membership::Membership,
+    message::{Body, Operation, Stamp, WriteHead, WriteId},
+    order::Order,
     retransmit::Backoff,
+    uncommitted_writes::UncommittedWrites,
 };
 
 /// How often a member repeats [`Body::MemoryLow`], and how long the leader acts on it.
@@ -48,8 +46,10 @@ pub(crate) const FREE_MEMORY_ADVICE: &str =
 /// What one replica knows of the space in its star.
 #[derive(Debug, Default)]
 pub(crate) struct Space {
+    /// At the leader: bytes of the values that it has stamped and not applied; part of the server's sum.
+    promised_bytes: u64,
     /// At the leader: the uncommitted writes that it has asked about in this view. They are not part of `promised_bytes`.
-    pub(crate) inquiries: BTreeMap<WriteId, Inquiry>,
+    inquiries: BTreeMap<WriteId, Inquiry>,
     /// At the leader: until when it asks about every write.
     asks_until: Time,
     /// At a member: when it may next send [`Body::MemoryLow`].
@@ -58,12 +58,11 @@ pub(crate) struct Space {
     stalled: Option<(Seq, Time)>,
     /// At an origin: its writes that a member refuses because of its disk.
     disk_refusals: BTreeSet<WriteId>,
-    pub(crate) blockage: Blockage,
 }
 
 /// A write about which the leader has asked the members.
 #[derive(Debug)]
-pub(crate) struct Inquiry {
+struct Inquiry {
     key_hash: u64,
     /// The members that have not responded; empty after a refusal.
     awaited: Vec<ServerId>,
@@ -71,10 +70,64 @@ pub(crate) struct Inquiry {
     request: Backoff,
 }
 
-impl Replica {
-    /// At the leader: returns whether all members have space for a write, or `None` if [`Self::ask_for_space`] must find out.
+/// Which space a write may use. The reserve is the memory, index entries and disk space that stores keep for freeing space.
+///
+/// The reserve limits only what is accepted. A member gives a stamped write whatever space it has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Allowance {
+    Ordinary,
+    Reserve,
+}
+
+impl Allowance {
+    /// Returns the allowance of a write.
     #[inline]
-    pub(crate) fn has_space(&self, cx: &Context<'_, impl Io>, head: &WriteHead) -> Option<bool> {
+    pub(crate) fn new(uses_reserve: bool) -> Self {
+        if uses_reserve { Self::Reserve } else { Self::Ordinary }
+    }
+
+    /// After `refusal`, places a value in the reserve if that is allowed. `bytes` are its first ones.
+    #[cold]
+    pub(crate) fn place_after(
+        self,
+        refusal: NoSpace,
+        store: &mut impl Store,
+        (key, encoding, value_bytes): (&Key, StoredEncoding, usize),
+        bytes: &[u8],
+    ) -> Result<Place, NoSpace> {
+        if self == Self::Ordinary {
+            return Err(refusal);
+        }
+        let place = store.place_in_reserve(key, encoding, value_bytes)?;
+        store.fill(place, 0, bytes);
+        Ok(place)
+    }
+}
+
+/// Returns whether values that are placed here fit one leader's share of the space. The leaders of other stars promise the same space
+/// at the same time, and a new leader may do so before this server knows of it.
+fn fits_share(cx: &Context<'_, impl Io>, view: &Membership, promised_bytes: u64, free_bytes: u64) -> bool {
+    let shares = view.members.len().min(cx.shared.leaders + 1);
+    promised_bytes * shares as u64 <= free_bytes + promised_bytes
+}
+
+/// Returns whether this server's own promises still fit its share. Otherwise a value that it has just placed takes space that other
+/// members need for them.
+pub(crate) fn keeps_promises(cx: &Context<'_, impl Io>, view: &Membership) -> bool {
+    fits_share(cx, view, cx.shared.promised_bytes, cx.store.free_bytes())
+}
+
+/// Tells the origin of a refused write if the disk is the reason. A stamp has no field for that.
+pub(crate) fn report_full_disk(cx: &mut Context<'_, impl Io>, view: &Membership, write: WriteId) {
+    if !cx.store.has_disk_room() && view.peers().contains(&write.origin) {
+        view.send(cx, write.origin, Body::DiskFull { write });
+    }
+}
+
+impl Space {
+    /// At the leader: returns whether all members have space for a write, or `None` if `ask_for_space` must find out.
+    #[inline]
+    pub(crate) fn has_space(&self, cx: &Context<'_, impl Io>, view: &Membership, head: &WriteHead) -> Option<bool> {
         if head.operation == Operation::Delete {
             return Some(true);
         }
@@ -82,162 +135,169 @@ impl Replica {
             return Some(false);
         }
         let promised_bytes = cx.shared.promised_bytes + u64::from(head.value_bytes);
-        let can_promise =
-            cx.now >= self.space.asks_until && self.fits_share(cx, promised_bytes, cx.store.assured_bytes());
-        if can_promise && self.space.inquiries.is_empty() {
+        let can_promise = cx.now >= self.asks_until && fits_share(cx, view, promised_bytes, cx.store.assured_bytes());
+        if can_promise && self.inquiries.is_empty() {
             Some(true)
         } else {
-            self.space_by_inquiry(cx, head, can_promise)
+            self.space_by_inquiry(cx, view, head, can_promise)
         }
     }
 
     #[cold]
-    fn space_by_inquiry(&self, cx: &Context<'_, impl Io>, head: &WriteHead, can_promise: bool) -> Option<bool> {
-        if let Some(inquiry) = self.space.inquiries.get(&head.id) {
+    fn space_by_inquiry(
+        &self,
+        cx: &Context<'_, impl Io>,
+        view: &Membership,
+        head: &WriteHead,
+        can_promise: bool,
+    ) -> Option<bool> {
+        if let Some(inquiry) = self.inquiries.get(&head.id) {
             return inquiry.awaited.is_empty().then_some(!inquiry.is_refused);
         }
         // A value does not overtake an earlier one for the same key.
         let is_earlier = |inquiry: &Inquiry| inquiry.key_hash == head.key.hash() && !inquiry.awaited.is_empty();
-        if self.view.peers().is_empty() || can_promise && !self.space.inquiries.values().any(is_earlier) {
+        if view.peers().is_empty() || can_promise && !self.inquiries.values().any(is_earlier) {
             return Some(true);
         }
-        if self.keeps_promises(cx) { None } else { Some(false) }
+        if keeps_promises(cx, view) { None } else { Some(false) }
     }
 
-    /// Returns whether values that are placed here fit one leader's share of the space. The leaders of other stars promise the same space
-    /// at the same time, and a new leader may do so before this server knows of it.
-    fn fits_share(&self, cx: &Context<'_, impl Io>, promised_bytes: u64, free_bytes: u64) -> bool {
-        let shares = self.view.members.len().min(cx.shared.leaders + 1);
-        promised_bytes * shares as u64 <= free_bytes + promised_bytes
+    /// At the leader: counts the value of a write that it stamps, unless the members have allocated that already.
+    #[inline]
+    pub(crate) fn promise(&mut self, cx: &mut Context<'_, impl Io>, stamp: &Stamp, value_bytes: u64) {
+        if stamp.effect().is_some() && !self.inquiries.contains_key(&stamp.write) {
+            self.promised_bytes += value_bytes;
+            cx.shared.promised_bytes += value_bytes;
+        }
     }
 
-    /// Returns whether this server's own promises still fit its share. Otherwise a value that it has just placed takes space that other
-    /// members need for them.
-    fn keeps_promises(&self, cx: &Context<'_, impl Io>) -> bool {
-        self.fits_share(cx, cx.shared.promised_bytes, cx.store.free_bytes())
+    /// A write that this leader stamped is applied: its room is not promised any more.
+    #[inline]
+    pub(crate) fn note_settled(&mut self, cx: &mut Context<'_, impl Io>, value_bytes: u32, stamp: &Stamp) {
+        let was_asked = !self.inquiries.is_empty() && self.inquiries.remove(&stamp.write).is_some();
+        if stamp.effect().is_some() && self.promised_bytes > 0 && !was_asked {
+            let bytes = u64::from(value_bytes).min(self.promised_bytes);
+            self.promised_bytes -= bytes;
+            cx.shared.promised_bytes -= bytes;
+        }
+    }
+
+    /// Takes this star's promises out of the server's sum.
+    pub(crate) fn release_promises(&mut self, cx: &mut Context<'_, impl Io>) {
+        cx.shared.promised_bytes -= self.promised_bytes;
+        self.promised_bytes = 0;
+    }
+
+    /// Finds anew what this server has promised as the leader of this star; nothing if it is not.
+    pub(crate) fn recount_promised(
+        &mut self,
+        cx: &mut Context<'_, impl Io>,
+        view: &Membership,
+        order: &Order,
+        buffer: &UncommittedWrites,
+        installed: bool,
+    ) {
+        self.release_promises(cx);
+        // Forgets the responses of an earlier view. Its leader may have been another, which needs the warning too.
+        self.inquiries.clear();
+        self.next_warning = Time::ZERO;
+        if installed && view.is_leader() {
+            let stamps = order.iter_after(order.committed()).filter(|(_, stamp)| stamp.effect().is_some());
+            let writes = stamps.filter_map(|(_, stamp)| buffer.get(&stamp.write));
+            self.promised_bytes = writes.map(|write| u64::from(write.head.value_bytes)).sum();
+            cx.shared.promised_bytes += self.promised_bytes;
+        }
     }
 
     /// At the leader: asks the members to allocate a write's value, unless it has asked already.
-    pub(crate) fn ask_for_space(&mut self, cx: &mut Context<'_, impl Io>, id: WriteId) {
-        let Some(write) = self.buffer.get(&id).filter(|_| !self.space.inquiries.contains_key(&id)) else { return };
-        self.broadcast(cx, Body::AskSpace(write.head.clone()));
+    pub(crate) fn ask_for_space(
+        &mut self,
+        cx: &mut Context<'_, impl Io>,
+        view: &Membership,
+        buffer: &UncommittedWrites,
+        id: WriteId,
+    ) {
+        let Some(write) = buffer.get(&id).filter(|_| !self.inquiries.contains_key(&id)) else { return };
+        view.broadcast(cx, Body::AskSpace(write.head.clone()));
         let key_hash = write.head.key.hash();
-        let awaited = self.view.peers().to_vec();
+        let awaited = view.peers().to_vec();
         let request = Backoff::sent(cx.now);
-        self.space.inquiries.insert(id, Inquiry { key_hash, awaited, is_refused: false, request });
+        self.inquiries.insert(id, Inquiry { key_hash, awaited, is_refused: false, request });
     }
 
-    pub(crate) fn on_ask_space(&mut self, cx: &mut Context<'_, impl Io>, from: ServerId, head: WriteHead) {
-        let write = head.id;
-        let lacks_disk = head.allowance() == Allowance::Ordinary && !cx.store.has_disk_room();
-        if lacks_disk && cx.store.disk_trouble().is_some_and(|since| cx.now.since(since) < LEAVE_TIMEOUT) {
-            // The write waits for a view without this server, or for the leader's next question.
-            return;
-        }
-        self.take_write(cx, head, &[]);
-        let is_allowed = self.buffer.get(&write).is_some_and(|write| write.head.is_allowed_in(cx.store));
-        let is_allocated = is_allowed && self.keeps_promises(cx);
-        if !is_allocated {
-            self.report_full_disk(cx, write);
-        }
-        self.send(cx, from, Body::Space { write, is_allocated });
-        self.advance(cx);
-    }
-
-    pub(crate) fn on_space(&mut self, cx: &mut Context<'_, impl Io>, from: ServerId, id: WriteId, is_allocated: bool) {
-        let Some(inquiry) = self.space.inquiries.get_mut(&id).filter(|inquiry| inquiry.awaited.contains(&from)) else {
-            return;
+    /// At the leader: records a member's response. Returns whether that decides the write, which is then due to be stamped.
+    pub(crate) fn record_response(&mut self, from: ServerId, id: WriteId, is_allocated: bool) -> bool {
+        let Some(inquiry) = self.inquiries.get_mut(&id).filter(|inquiry| inquiry.awaited.contains(&from)) else {
+            return false;
         };
         inquiry.is_refused = !is_allocated;
         inquiry.awaited.retain(|member| is_allocated && *member != from);
-        if inquiry.awaited.is_empty() {
-            self.stamp(cx, id);
-            self.advance(cx);
-        }
+        inquiry.awaited.is_empty()
     }
 
     /// Reserves memory for the next writes, and warns the leader if memory or disk are short. The warning must precede the acks of this
     /// turn, because they let the leader promise more.
     #[inline]
-    pub(crate) fn reserve_memory(&mut self, cx: &mut Context<'_, impl Io>) {
+    pub(crate) fn reserve_memory(&mut self, cx: &mut Context<'_, impl Io>, view: &Membership) {
         let is_short = !cx.store.reserve_ahead(cx.now) || !cx.store.has_disk_room();
-        if is_short && cx.now >= self.space.next_warning {
-            let leader = self.view.leader;
-            if self.view.is_member(cx.me()) && self.view.peers().contains(&leader) {
-                self.space.next_warning = cx.now + WARN_EVERY;
-                self.send(cx, leader, Body::MemoryLow);
+        if is_short && cx.now >= self.next_warning {
+            let leader = view.leader;
+            if view.is_member(cx.me()) && view.peers().contains(&leader) {
+                self.next_warning = cx.now + WARN_EVERY;
+                view.send(cx, leader, Body::MemoryLow);
             }
         }
     }
 
     pub(crate) fn on_memory_low(&mut self, now: Time) {
-        self.space.asks_until = now + WARNING_LASTS;
-    }
-
-    /// Forgets the responses of an earlier view. Its leader may have been another, which needs the warning too.
-    pub(crate) fn reset_space(&mut self) {
-        self.space.inquiries.clear();
-        self.space.next_warning = Time::ZERO;
+        self.asks_until = now + WARNING_LASTS;
     }
 
     /// Repeats questions that may be lost, and forgets what is finished.
-    pub(crate) fn maintain_space(&mut self, cx: &mut Context<'_, impl Io>) {
-        let mut inquiries = std::mem::take(&mut self.space.inquiries);
-        inquiries.retain(|id, inquiry| {
-            let Some(write) = self.buffer.get(id) else { return false };
+    pub(crate) fn on_tick(
+        &mut self,
+        cx: &mut Context<'_, impl Io>,
+        view: &Membership,
+        order: &Order,
+        buffer: &UncommittedWrites,
+    ) {
+        self.inquiries.retain(|id, inquiry| {
+            let Some(write) = buffer.get(id) else { return false };
             let is_open = write.seq.is_none() && !inquiry.awaited.is_empty();
             if is_open && inquiry.request.try_send(cx.now, cx.config, write.head.value_bytes) {
-                cx.effects.broadcast(&inquiry.awaited, &self.message(Body::AskSpace(write.head.clone())));
+                cx.effects.broadcast(&inquiry.awaited, &view.message(Body::AskSpace(write.head.clone())));
             }
             true
         });
-        self.space.inquiries = inquiries;
-        self.space.disk_refusals.retain(|id| self.buffer.contains_key(id));
-        let is_member = self.view.is_member(cx.me());
-        self.space
-            .stalled
-            .take_if(|(ready, _)| !is_member || *ready != self.order.ready() || *ready == self.order.last());
+        self.disk_refusals.retain(|id| buffer.contains_key(id));
+        let is_member = view.is_member(cx.me());
+        self.stalled.take_if(|(ready, _)| !is_member || *ready != order.ready() || *ready == order.last());
     }
 
     /// Records that a stamped write has found no space here.
-    pub(crate) fn record_stall(&mut self, now: Time) {
-        self.space.stalled.get_or_insert((self.order.ready(), now));
+    pub(crate) fn record_stall(&mut self, order: &Order, now: Time) {
+        self.stalled.get_or_insert((order.ready(), now));
     }
 
     /// Returns since when this member has blocked the star for lack of memory, if that is too long.
     pub(crate) fn stalled_since(&self, now: Time) -> Option<Time> {
-        self.space.stalled.map(|(_, since)| since).filter(|since| now.since(*since) >= STALL_TIMEOUT)
-    }
-
-    /// Tells the origin of a refused write if the disk is the reason. A stamp has no field for that.
-    pub(crate) fn report_full_disk(&self, cx: &mut Context<'_, impl Io>, write: WriteId) {
-        if !cx.store.has_disk_room() && self.view.peers().contains(&write.origin) {
-            self.send(cx, write.origin, Body::DiskFull { write });
-        }
+        self.stalled.map(|(_, since)| since).filter(|since| now.since(*since) >= STALL_TIMEOUT)
     }
 
     pub(crate) fn on_disk_full(&mut self, write: WriteId) {
-        self.space.disk_refusals.insert(write);
-    }
-
-    /// Answers [`star_core::message::ObjectRequest::CheckSpace`] from this server's store. The other members are assumed to be alike.
-    pub(crate) fn check_space(&self, cx: &Context<'_, impl Io>, value_bytes: u32) -> ResponseBody {
-        self.refuse_service(cx).unwrap_or_else(|| {
-            if cx.store.can_spare(value_bytes as usize) {
-                return ResponseBody::Done;
-            }
-            let name = &cx.config.name;
-            let text =
-                format!("server {name} is full, and its reserve cannot spare {value_bytes} bytes. Delete objects");
-            ResponseBody::error(ErrorCode::NoSpace, text)
-        })
+        self.disk_refusals.insert(write);
     }
 
     /// At the origin: returns the response to a write that the leader has refused for lack of space.
     #[cold]
-    pub(crate) fn no_space_error(&self, cx: &Context<'_, impl Io>, write: WriteId, value_bytes: u32) -> ResponseBody {
-        let star = self.star;
-        let why = if self.space.disk_refusals.contains(&write) || !cx.store.has_disk_room() {
+    pub(crate) fn no_space_error(
+        &self,
+        cx: &Context<'_, impl Io>,
+        star: StarId,
+        write: WriteId,
+        value_bytes: u32,
+    ) -> ResponseBody {
+        let why = if self.disk_refusals.contains(&write) || !cx.store.has_disk_room() {
             format!(
                 "the journal disk of a replica of star {star} is nearly full. Delete objects, or free space or inodes on that disk"
             )

@@ -18,8 +18,8 @@ pub(crate) fn shard_status(replica: &Replica, me: ServerId, now: Time) -> StarSt
         sessions: replica.sessions.len(),
         next_born: replica.sessions.next_born(replica.order.committed()).filter(|_| replica.serves(me)),
         leader: replica.view.leader,
-        objects_scanned: replica.copy.learner.objects_scanned(),
-        writes_behind: replica.copy.learner.writes_behind(),
+        objects_scanned: replica.learner.objects_scanned(),
+        writes_behind: replica.learner.writes_behind(),
         oldest_write_ms: oldest_write_age(replica, me, now).as_millis() as u64,
         scrub: replica.view.is_leader().then(|| replica.scrub.status(now, false)),
     }

@@ -7,10 +7,73 @@ use std::collections::{BTreeMap, VecDeque};
 
 use star_core::{
     collections::Map,
-    ids::{Seq, ServerId, WriteId},
+    error::ErrorCode,
+    ids::{Epoch, Seq, ServerId, WriteId},
+    message::ResponseBody,
+    replication::requests::Asker,
+    store::{Hint, Place, Store, prelude::*},
+    time::Time,
 };
 
-use crate::{message::WriteHead, replica::Buffered};
+use crate::{
+    context::{Context, Io},
+    message::{Stamp, WriteHead},
+};
+
+/// A write that is not committed here.
+#[derive(Debug)]
+pub(crate) struct Buffered {
+    pub(crate) head: WriteHead,
+    /// Its value in the store; `None` for a delete.
+    pub(crate) place: Option<Place>,
+    /// How many bytes of the value have come, from its beginning on.
+    pub(crate) received_bytes: u32,
+    /// Its place in the order, once the stamp is known here.
+    pub(crate) seq: Option<Seq>,
+    /// Where the store has its key, once that is marked.
+    pub(crate) hint: Hint,
+    /// The epoch in which it came.
+    pub(crate) epoch: Epoch,
+    /// Whether this life of this server took it from a client, and holds it against the buffer limit.
+    pub(crate) is_own: bool,
+    /// At the origin: who waits for it.
+    pub(crate) asker: Option<Asker>,
+    pub(crate) arrived_at: Time,
+    /// At the origin: when it was last sent, and how often before.
+    pub(crate) said_at: Time,
+    pub(crate) repeats: u32,
+}
+
+impl Buffered {
+    /// Returns a complete write of another server, without a stamp.
+    #[inline(always)]
+    pub(crate) fn new(head: WriteHead, place: Option<Place>, epoch: Epoch, now: Time) -> Self {
+        Self {
+            received_bytes: head.value_bytes,
+            head,
+            place,
+            seq: None,
+            hint: Hint::default(),
+            epoch,
+            is_own: false,
+            asker: None,
+            arrived_at: now,
+            said_at: now,
+            repeats: 0,
+        }
+    }
+
+    #[inline]
+    pub(crate) fn is_complete(&self) -> bool {
+        self.received_bytes == self.head.value_bytes
+    }
+
+    /// Returns its value, which is empty for a delete.
+    #[inline]
+    pub(crate) fn value<'a>(&self, store: &'a impl Store) -> &'a [u8] {
+        self.place.map_or(&[], |place| store.placed(place))
+    }
+}
 
 /// The uncommitted writes of one star, by id.
 #[derive(Debug)]
@@ -238,11 +301,32 @@ impl UncommittedWrites {
     pub(crate) fn values_mut(&mut self) -> impl Iterator<Item = &mut Buffered> {
         self.buffered.iter_mut().flatten()
     }
+
+    /// Whether what the stamp needs is here. What changes nothing and is not remembered needs nothing.
+    pub(crate) fn is_held(&self, stamp: &Stamp) -> bool {
+        !stamp.is_remembered() || self.get(&stamp.write).is_some_and(Buffered::is_complete)
+    }
+
+    /// Takes a write out that never will be done here, and gives its room back.
+    pub(crate) fn drop_write(&mut self, cx: &mut Context<'_, impl Io>, id: WriteId) {
+        let Some(write) = self.remove(&id) else { return };
+        if let Some(place) = write.place {
+            cx.store.discard(place);
+        }
+        if write.is_own {
+            cx.shared.own.remove(&write.head);
+        }
+        if let Some(asker) = write.asker {
+            let text = "this server was removed from the star before the write was acknowledged, so the write may or may not \
+                        be applied. Retry on another server with the same request_id";
+            cx.answer(asker, &ResponseBody::error(ErrorCode::Unfinished, text), &[]);
+        }
+    }
 }
 
 #[cfg(test)]
 mod tests {
-    use star_core::{Key, RequestId, Time, ids::Epoch, message::Condition, store::Hint};
+    use star_core::{Key, RequestId, message::Condition};
 
     use super::*;
     use crate::message::{Operation, PassOn};

@@ -19,7 +19,7 @@ impl Part {
     /// Makes the store's objects those of the source. Returns the number of entries before the first that does not fit.
     ///
     /// The part's values lack those that a replayed record has `referenced`.
-    pub(super) fn store_objects(
+    pub(crate) fn store_objects(
         &self,
         store: &mut impl Store,
         config: &NodeConfig,
@@ -73,7 +73,7 @@ impl Part {
 
     /// Returns a part with only the first entries, which removes no other key and advances no position. `None` if they bring no object.
     #[cold]
-    pub(super) fn prefix(&self, count: usize) -> Option<Self> {
+    pub(crate) fn prefix(&self, count: usize) -> Option<Self> {
         let entries = &self.changes.objects[..count];
         let contents = || entries.iter().filter_map(|changed| Some(changed.object?.content));
         contents().find(|content| *content != Content::Kept)?;
@@ -92,7 +92,7 @@ impl Part {
 
     /// Returns whether these parts have all their values intact, and the store has space for them at once. It changes no object.
     #[cold]
-    pub(super) fn can_store_all<'p>(parts: impl Iterator<Item = &'p Self>, store: &mut impl Store) -> bool {
+    pub(crate) fn can_store_all<'p>(parts: impl Iterator<Item = &'p Self>, store: &mut impl Store) -> bool {
         let mut places = Vec::new();
         let can_store = parts.flat_map(|part| &part.changes.objects).all(|Changed { key, object, .. }| {
             object.is_none_or(|object| match object.content {

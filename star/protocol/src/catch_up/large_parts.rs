@@ -49,7 +49,7 @@ impl LargePartQueue {
         position == 0 || total_bytes <= share_bytes.min(Self::BYTES_MAX)
     }
 
-    pub(super) fn leave(&mut self, star: StarId) {
+    pub(crate) fn leave(&mut self, star: StarId) {
         self.0.retain(|waiter| waiter.star != star);
     }
 }

@@ -1,32 +1,31 @@
 //! The requesting side of a catch-up: holds its position, and chooses the next request and its source.
 
-mod full_disk;
-mod own_keys;
-mod replies;
+use std::time::Duration;
 
+use bytes::Bytes;
 use star_core::{
+    collections::Set,
     ids::{Seq, ServerId, StarId},
     key::Key,
+    object::is_internal,
     replication::catch_up::{CatchUp, Since},
-    store::{Availability, Store},
+    store::{Availability, KeyScan, Modified, Store},
     time::Time,
 };
 
-use self::{
-    full_disk::Skipped,
-    own_keys::{Deferred, fetch_own_keys},
-};
-pub(crate) use self::{
-    full_disk::{is_retry_due, learns_without_space},
-    replies::{Advance, Part, Reply, Step},
-};
 use super::{
-    kept,
+    CopyPace, RecentChanges, kept,
     large_parts::{LargePartQueue, allowed_bytes},
-    stall::JoinProgress,
+    stall::{JoinProgress, Response},
     write_limit::WriteBudget,
 };
-use crate::{config::NodeConfig, context::Facts, message::Body, retransmit::Backoff};
+use crate::{
+    cold_keys::{fetch_key, fetch_scan, has_cold_keys, worse},
+    config::{Bug, NodeConfig},
+    context::Facts,
+    message::{Body, Changed, ChangedObject, Changes, Content, Evicted},
+    retransmit::Backoff,
+};
 
 /// The catch-up of one star at a learner or a joining member.
 #[derive(Debug, Default)]
@@ -83,6 +82,93 @@ pub(crate) enum Decision {
     Apply(Option<Box<Part>>, Step),
 }
 
+/// The number of scan parts without a new object that come between two parts of changes. One part of changes adds less than three parts
+/// to the rest of the scan: its entries, its bytes, and a last value of any size.
+const SCANS_PER_FOLLOW: u8 = 3;
+
+/// A source's reply.
+#[derive(Debug)]
+pub(crate) struct Reply {
+    ask: u64,
+    pub(crate) changes: Changes,
+    values: Bytes,
+    /// The number of its keys that have been in memory.
+    fetched: usize,
+}
+
+impl Reply {
+    pub(crate) fn new(ask: u64, changes: Changes, values: Bytes) -> Self {
+        Self { ask, changes, values, fetched: 0 }
+    }
+}
+
+/// A part as the store and the journal get it.
+#[derive(Clone, Debug)]
+pub(crate) struct Part {
+    /// The position before it, which tells a range of keys from changes.
+    pub(crate) since: Option<Since>,
+    pub(crate) changes: Changes,
+    pub(crate) values: Bytes,
+}
+
+/// The step that a learner takes once a part is applied.
+pub(crate) struct Step {
+    kind: Kind,
+    before: Option<Seq>,
+    next: Since,
+    /// The last write that the source has applied.
+    pub(crate) committed: Seq,
+}
+
+impl Step {
+    /// Returns whether the step ends at `seq` or later, or with the source's last write. `None` during a scan.
+    pub(crate) fn follows_up_to(&self, seq: Seq) -> Option<bool> {
+        let Since::Writes { after, .. } = self.next else { return None };
+        (self.kind == Kind::LastChanges).then(|| after >= seq.min(self.committed))
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    /// A part of the scan, with its number of objects, and the size of the values that the store lacked.
+    Scan { objects: u64, new_bytes: usize },
+    /// Changes between two parts of the scan.
+    Follow,
+    /// Changes and request results after the scan.
+    LastChanges,
+}
+
+/// What a step has achieved.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Advance {
+    None,
+    Moved,
+    /// The replica holds the star as it was at [`Step::committed`].
+    Complete,
+}
+
+/// What waits for the disk.
+#[derive(Debug)]
+enum Deferred {
+    /// A request of the scan, with its number.
+    Request(u64, Since),
+    Reply(Box<Reply>),
+}
+
+/// A server without stars reports its full disk for this long, and then is a learner for as long.
+const RETRY_INTERVAL: Duration = Duration::from_secs(20);
+
+/// What a learner has left out for lack of disk space.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Skipped {
+    #[default]
+    Nothing,
+    /// Some values of the current pass over all keys. That pass must be repeated.
+    InThisPass,
+    /// Some values of the last pass. The next one waits for space, or for another view.
+    InLastPass,
+}
+
 impl Learner {
     /// Returns the seq at which the copy is consistent at the earliest.
     pub(crate) fn goal(&self) -> Seq {
@@ -95,7 +181,7 @@ impl Learner {
     }
 
     /// Records that the store may get objects as they are at this seq.
-    pub(super) fn raise_goal(&mut self, committed: Seq) {
+    pub(crate) fn raise_goal(&mut self, committed: Seq) {
         self.catch_up.goal = self.catch_up.goal.max(committed);
     }
 
@@ -119,7 +205,7 @@ impl Learner {
     }
 
     /// Adapts to a new view. Replies to requests of the previous one no longer count.
-    pub(super) fn on_view<S>(&mut self, facts: &Facts<'_, S>) {
+    pub(crate) fn on_view<S>(&mut self, facts: &Facts<'_, S>) {
         let serves = facts.view.serves(facts.config.me);
         self.catch_up.restart(serves);
         if !self.take_staged().is_empty() {
@@ -139,20 +225,20 @@ impl Learner {
     }
 
     /// Holds a part back in memory.
-    pub(super) fn stage(&mut self, part: Part) {
+    pub(crate) fn stage(&mut self, part: Part) {
         self.staged.push(part);
     }
 
-    pub(super) fn staged(&self) -> &[Part] {
+    pub(crate) fn staged(&self) -> &[Part] {
         &self.staged
     }
 
-    pub(super) fn take_staged(&mut self) -> Vec<Part> {
+    pub(crate) fn take_staged(&mut self) -> Vec<Part> {
         std::mem::take(&mut self.staged)
     }
 
     /// Continues at the replica's committed seq, as after a restart.
-    pub(super) fn return_to_committed(&mut self) {
+    pub(crate) fn return_to_committed(&mut self) {
         self.catch_up.since = None;
     }
 
@@ -176,7 +262,7 @@ impl Learner {
     }
 
     /// Records that a joining member lacks committed writes. Returns false if that is known already.
-    pub(super) fn fall_behind(&mut self, committed: Seq) -> bool {
+    pub(crate) fn fall_behind(&mut self, committed: Seq) -> bool {
         if std::mem::replace(&mut self.catch_up.is_behind, true) {
             return false;
         }
@@ -198,12 +284,12 @@ impl Learner {
     }
 
     /// Records that the replica holds the star as it was at `seq`. Returns whether other members wait for that.
-    pub(super) fn finish(&mut self, seq: Seq) -> bool {
+    pub(crate) fn finish(&mut self, seq: Seq) -> bool {
         self.catch_up.finish(seq)
     }
 
     /// Updates the progress of the join. `ready`: how much of its view's base a member holds, once it has installed the view.
-    pub(super) fn watch_join(&mut self, facts: &Facts<'_, impl Store>, awaits_drop: bool, ready: Option<Seq>) {
+    pub(crate) fn watch_join(&mut self, facts: &Facts<'_, impl Store>, awaits_drop: bool, ready: Option<Seq>) {
         // The rate limit, the queue and a drop wait on purpose, and a full disk has its own report.
         let is_queued = self.transfer.large_part.is_some_and(|part| !part.requests.has_sent());
         let is_paused = self.is_ahead_of_pace(facts) || is_queued || awaits_drop || learns_without_space(facts);
@@ -215,12 +301,12 @@ impl Learner {
     }
 
     /// Returns whether the learner lacks objects, and waits for neither its key index nor disk space.
-    pub(super) fn wants_request(&self, facts: &Facts<'_, impl Store>) -> bool {
+    pub(crate) fn wants_request(&self, facts: &Facts<'_, impl Store>) -> bool {
         self.lacks_objects(facts) && self.transfer.deferred.is_none() && !self.awaits_space(facts)
     }
 
     /// Returns whether a request must be sent now. That of a large part waits for its turn, and has a longer timeout.
-    pub(super) fn is_request_due(
+    pub(crate) fn is_request_due(
         &mut self,
         now: Time,
         config: &NodeConfig,
@@ -235,7 +321,7 @@ impl Learner {
     }
 
     /// Repeats the request in flight, or chooses between the scan and the changes.
-    pub(super) fn request_next(&mut self, facts: &Facts<'_, impl Store>) -> Option<Decision> {
+    pub(crate) fn request_next(&mut self, facts: &Facts<'_, impl Store>) -> Option<Decision> {
         let (follows, scan_waits) = match self.catch_up.in_flight() {
             Some(request) => (matches!(request, Since::Writes { .. }), false),
             None => {
@@ -254,7 +340,7 @@ impl Learner {
     }
 
     /// Requests the next part of the scan or, after the scan, the next changes.
-    pub(super) fn request_at_position(&mut self, facts: &Facts<'_, impl Store>) -> Option<Decision> {
+    pub(crate) fn request_at_position(&mut self, facts: &Facts<'_, impl Store>) -> Option<Decision> {
         let (number, since) = self.catch_up.next_request(facts.now, facts.committed);
         self.request(facts, number, since)
     }
@@ -330,4 +416,311 @@ impl Learner {
         let request = self.catch_up.request(number).filter(|_| self.lacks_objects(facts)).cloned();
         request.clone().filter(|_| request == self.catch_up.since || request == self.follow_request())
     }
+
+    // Decides what a learner does with a reply, and advances its position once the part is applied.
+
+    /// Handles a source that has refused a part, because one of its values is too long.
+    pub(crate) fn on_refusal<S>(&mut self, facts: &Facts<'_, S>, ask: u64, value_bytes: u32) -> Option<Decision> {
+        self.open_request(facts, ask)?;
+        self.transfer.large_part.is_none_or(|part| part.value_bytes < value_bytes).then(|| {
+            self.transfer.large_part = Some(LargePart { value_bytes, requests: Backoff::default() });
+            Decision::Poll
+        })
+    }
+
+    /// Handles a source that has dropped the requested changes. A member that joined or restarted recently has few of them, so the scan
+    /// starts again only if the leader has dropped them too.
+    pub(crate) fn on_too_old(&mut self, facts: &Facts<'_, impl Store>, from: ServerId, ask: u64) -> Option<Decision> {
+        self.open_request(facts, ask)?;
+        if from == facts.view.leader {
+            Some(Decision::Restart)
+        } else if std::mem::replace(&mut self.transfer.asks_leader, true) {
+            None
+        } else {
+            self.request_next(facts)
+        }
+    }
+
+    /// Returns the open request that a reply answers, and whether that had a place in the queue of large parts, which it no longer needs.
+    pub(crate) fn accept<S>(&mut self, facts: &Facts<'_, S>, reply: &Reply) -> Option<(Since, bool)> {
+        let request = self.open_request(facts, reply.ask)?;
+        self.join.record(Response::Useless);
+        Some((request, self.transfer.large_part.take().is_some()))
+    }
+
+    /// Handles a reply whose keys are in memory.
+    fn take(&mut self, facts: &Facts<'_, impl Store>, request: &Since, reply: Reply) -> Option<Decision> {
+        let Reply { changes, values, .. } = reply;
+        let part = Box::new(Part { since: self.catch_up.since.clone(), changes, values });
+        match (request, self.is_scanning()) {
+            (Since::Objects { .. }, _) => self.on_scanned(facts, part),
+            (Since::Writes { .. }, true) => self.on_followed(facts, part),
+            (Since::Writes { .. }, false) => self.on_last_changes(facts, part),
+        }
+    }
+
+    fn step(&self, kind: Kind, next: Since, changes: &Changes) -> Step {
+        Step { kind, before: self.position(), next, committed: changes.committed }
+    }
+
+    fn on_scanned(&mut self, facts: &Facts<'_, impl Store>, part: Box<Part>) -> Option<Decision> {
+        if !kept::are_here(facts.store, facts.config, &part.changes.objects) {
+            self.raise_goal(part.changes.committed);
+            self.offers_nothing = true;
+            return self.request_at_position(facts);
+        }
+        Some(self.apply_or_skip(facts, part, |changes| {
+            let objects = changes.objects.iter().filter(|changed| !is_internal(changed.key.as_str())).count() as u64;
+            let new_bytes = new_bytes(facts.store, &changes.objects);
+            self.step(Kind::Scan { objects, new_bytes }, changes.next.clone(), changes)
+        }))
+    }
+
+    /// The next position is that of the scan, with a later seq.
+    fn on_followed(&mut self, facts: &Facts<'_, impl Store>, mut part: Box<Part>) -> Option<Decision> {
+        let Some(Since::Objects { after: key, .. }) = &part.since else { return None };
+        let Since::Writes { after, .. } = &part.changes.next else { return None };
+        let step = self.step(Kind::Follow, Since::Objects { begun: Some(*after), after: key.clone() }, &part.changes);
+        if !self.may_follow(facts) {
+            return None; // The disk has filled up since the request.
+        }
+        self.raise_goal(step.committed);
+        part.since = self.follow_request();
+        let changes = &mut part.changes;
+        // The request results and the list of recent changes start at the end of the scan.
+        changes.remembered = Vec::new();
+        changes.evicted = Evicted::default();
+        changes.objects.iter_mut().for_each(|changed| changed.seq = Seq(0));
+        let is_applied = !changes.objects.is_empty() && !facts.config.has_bug(Bug::ChangesLostInScan);
+        Some(Decision::Apply(is_applied.then_some(part), step))
+    }
+
+    fn on_last_changes(&self, facts: &Facts<'_, impl Store>, part: Box<Part>) -> Option<Decision> {
+        let Since::Writes { after, objects_after } = part.changes.next else { return None };
+        // A source answers `TooOld` unless it has the changes from `objects_after` on.
+        let next = Since::Writes { after, objects_after: objects_after.max(after) };
+        Some(self.apply_or_skip(facts, part, |changes| self.step(Kind::LastChanges, next, changes)))
+    }
+
+    /// Records that the part of a step does not fit into the store. It is then requested again.
+    pub(crate) fn on_store_full(&mut self, step: &Step) {
+        self.join.record(Response::TooLarge);
+        self.transfer.lacks_memory |= step.kind == Kind::Follow;
+    }
+
+    /// Takes a step whose part is applied.
+    pub(crate) fn advance(&mut self, now: Time, config: &NodeConfig, pace: &mut CopyPace, step: &Step) -> Advance {
+        let transfer = &mut self.transfer;
+        match step.kind {
+            Kind::Scan { objects, new_bytes } => {
+                pace.took(now, new_bytes, config.copy_bytes_per_second);
+                transfer.scanned += objects;
+                transfer.scans_due = if new_bytes > 0 { 0 } else { transfer.scans_due.saturating_sub(1) };
+                if matches!(step.next, Since::Writes { .. }) {
+                    // The request results come next. They do not advance the position, so they would add nothing to the budget.
+                    transfer.scanned = 0;
+                    transfer.budget = WriteBudget::default();
+                    transfer.lacks_memory = false;
+                }
+            }
+            Kind::Follow => transfer.scans_due = SCANS_PER_FOLLOW,
+            Kind::LastChanges => {}
+        }
+        if config.has_bug(Bug::EarlyPromotion) || self.catch_up.is_complete(&step.next, step.committed) {
+            self.join.record(Response::Missing);
+            return Advance::Complete;
+        }
+        if !self.catch_up.advance(step.next.clone()) {
+            return Advance::None;
+        }
+        if !self.is_exact() {
+            self.join.count_part();
+        }
+        Advance::Moved
+    }
+
+    /// Updates the budget after a step. Returns the last seq that the leader may assign, unless the learner lets its limit expire.
+    pub(crate) fn renew_limit(
+        &mut self,
+        facts: &Facts<'_, impl Store>,
+        recent: &RecentChanges,
+        step: &Step,
+        advance: Advance,
+    ) -> Option<Seq> {
+        let is_caught_up = self.writes_behind() == 0;
+        if is_caught_up {
+            self.transfer.asks_leader = false;
+            self.transfer.budget = WriteBudget::default();
+        } else if let (Kind::Follow | Kind::LastChanges, Some(before), Some(position)) =
+            (step.kind, step.before, self.position())
+            && (before < position && position < step.committed)
+        {
+            self.transfer.budget.add(position.0 - before.0, self.catch_up.goal);
+        }
+        let has_progress = advance == Advance::Moved || is_caught_up;
+        let position = self.position().filter(|_| has_progress && self.may_follow(facts))?;
+        Some(self.transfer.budget.limit(facts.config, recent, position))
+    }
+
+    /// Requests the next part after a step, unless that must wait for a tick.
+    pub(crate) fn request_more(&mut self, facts: &Facts<'_, impl Store>, advance: Advance) -> Option<Decision> {
+        let has_moved = advance == Advance::Moved;
+        let has_more = if self.is_scanning() {
+            !self.is_ahead_of_pace(facts) || (has_moved && self.writes_behind() > 0)
+        } else {
+            has_moved
+        };
+        if has_more { self.request_next(facts) } else { None }
+    }
+
+    // A learner's waits for its own key index: before it offers its objects, and before it applies a part.
+
+    /// Handles an accepted reply to `request` once the keys that it replaces or removes are in memory. Until then it is kept, or requested again.
+    pub(crate) fn on_reply(
+        &mut self,
+        facts: &Facts<'_, impl Store>,
+        request: &Since,
+        mut reply: Reply,
+    ) -> Option<Decision> {
+        let Some(index) = facts.store.key_index() else { return self.take(facts, request, reply) };
+        let availability = match request {
+            // Only flushes of the index free the memory of changed keys.
+            _ if index.awaits_checkpoint() => Availability::Pending,
+            Since::Objects { after, .. } => fetch_own_keys(facts, after.as_deref()),
+            Since::Writes { .. } => {
+                let rest = reply.changes.objects[reply.fetched..].iter();
+                let all: Vec<Availability> = rest.map(|changed| fetch_key(facts.store, &changed.key, false)).collect();
+                reply.fetched += all.iter().take_while(|one| **one == Availability::Ready).count();
+                all.into_iter().fold(Availability::Ready, worse)
+            }
+        };
+        match (availability, request) {
+            (Availability::Pending, _) => self.transfer.deferred = Some(Deferred::Reply(Box::new(reply))),
+            (Availability::Ready, Since::Objects { after, .. })
+                if let Some(keys) = surplus(facts, after.as_deref(), &reply.changes) =>
+            {
+                self.raise_goal(reply.changes.committed);
+                self.join.count_part();
+                return Some(Decision::RemoveSurplus(keys));
+            }
+            (Availability::Ready, _) => return self.take(facts, request, reply),
+            // The copy starts again at the next tick.
+            _ => {}
+        }
+        None
+    }
+
+    /// Continues the request or the reply that waits for the disk.
+    pub(crate) fn resume(&mut self, facts: &Facts<'_, impl Store>) -> Option<Decision> {
+        match self.transfer.deferred.take()? {
+            Deferred::Request(number, since) => {
+                self.open_request(facts, number)?;
+                self.request(facts, number, since)
+            }
+            Deferred::Reply(reply) => Some(Decision::Retry(reply)),
+        }
+    }
+
+    // Lets a replica catch up on deletes while its disk is nearly full, so that it regains space.
+    //
+    // A server leaves its stars (shards) when its disk is nearly full, and then misses the deletes that would free space. So it becomes a
+    // learner at intervals. It compares its keys with a member's, removes what is outdated, and takes no new values until the disk has space.
+
+    /// Whether the next request waits for disk space, or for the next view. Even an empty reply adds a batch to the log.
+    fn awaits_space(&self, facts: &Facts<'_, impl Store>) -> bool {
+        let is_between_passes = self.skipped == Skipped::InLastPass && self.catch_up.since.is_none();
+        (is_between_passes || self.is_exact()) && learns_without_space(facts)
+    }
+
+    /// Decides to apply a part and take its step. If the disk has no space for the values, only the removals are applied.
+    fn apply_or_skip(
+        &self,
+        facts: &Facts<'_, impl Store>,
+        mut part: Box<Part>,
+        step: impl FnOnce(&Changes) -> Step,
+    ) -> Decision {
+        let lacks_space = learns_without_space(facts);
+        // A damaged plain value has no bytes in the part, but its entry takes space too.
+        let is_damaged = |object: ChangedObject| matches!(object.content, Content::Damaged { .. });
+        let needs_space =
+            || !part.values.is_empty() || part.changes.objects.iter().filter_map(|one| one.object).any(is_damaged);
+        if self.skipped != Skipped::InThisPass && (!lacks_space || !needs_space()) {
+            let step = step(&part.changes);
+            return Decision::Apply(Some(part), step);
+        }
+        // Only a pass over all keys may be incomplete, because it begins again after a crash.
+        if !lacks_space || !self.is_scanning() {
+            return Decision::Restart;
+        }
+        // An outdated object may be the second copy of its key's last acknowledged write.
+        let keeps_outdated = facts.shared.cluster.as_ref().is_some_and(|cluster| cluster.lacks_copies(facts.view));
+        for changed in &mut part.changes.objects {
+            let both = changed.object.take().zip(facts.store.look_up(&changed.key).0);
+            changed.object =
+                both.filter(|(object, local)| object.version == *local || keeps_outdated).map(|(object, version)| {
+                    ChangedObject { version, modified: Modified::NONE, content: Content::Kept, ..object }
+                });
+        }
+        let skipped_bytes = std::mem::take(&mut part.values).len();
+        Decision::ApplyRemovals(part, skipped_bytes)
+    }
+
+    /// Advances after the removals of a part. Returns false at the end of the pass, where the replica must forget its order.
+    pub(crate) fn continue_pass(&mut self, next: Since) -> bool {
+        let continues = matches!(next, Since::Objects { .. });
+        if continues {
+            self.skipped = Skipped::InThisPass;
+            self.catch_up.advance(next);
+        }
+        continues
+    }
+
+    /// Makes the next pass wait for disk space, or for another view.
+    pub(crate) fn end_pass(&mut self) {
+        self.skipped = Skipped::InLastPass;
+    }
+}
+
+/// Returns the size of the values that the store lacks. Only these count towards the rate limit: writes could add others without end.
+fn new_bytes(store: &impl Store, objects: &[Changed]) -> usize {
+    let bytes = |changed: &Changed| {
+        let object = changed.object?;
+        let Content::Value { bytes } = object.content else { return None };
+        (store.look_up(&changed.key).0 != Some(object.version)).then_some(bytes as usize)
+    };
+    objects.iter().filter_map(bytes).sum()
+}
+
+/// Starts to read this server's own keys behind a position of the scan: those that it offers, and that the part may remove.
+fn fetch_own_keys(facts: &Facts<'_, impl Store>, after: Option<&str>) -> Availability {
+    fetch_scan(facts.store, || KeyScan::of_star(facts.star, "", after, 2 * facts.config.part_entries))
+}
+
+/// Returns some of the keys that a part of the scan lacks, if they are too many to remove in one step.
+fn surplus(facts: &Facts<'_, impl Store>, after: Option<&str>, part: &Changes) -> Option<Vec<Key>> {
+    if !has_cold_keys(facts.store, facts.star) {
+        return None;
+    }
+    let end = kept::range_end(part);
+    let fetched = 2 * facts.config.part_entries;
+    let mut keys = Vec::new();
+    facts.store.list(facts.star, "", after, &mut |key| {
+        let is_in_range = end.is_none_or(|end| key <= end);
+        keys.extend(is_in_range.then(|| Key::new(key)));
+        is_in_range && keys.len() < fetched
+    });
+    let are_many = keys.len() >= fetched;
+    let named: Set<&Key> = part.objects.iter().map(|changed| &changed.key).collect();
+    keys.retain(|key| !named.contains(key));
+    (are_many && !keys.is_empty()).then_some(keys)
+}
+
+/// Whether a server whose disk has been nearly full for this long is due to be a learner.
+pub(crate) fn is_retry_due(since: Time, now: Time) -> bool {
+    (now.since(since).as_secs() / RETRY_INTERVAL.as_secs()) % 2 == 1
+}
+
+/// Whether this is a learner whose disk is nearly full.
+pub(crate) fn learns_without_space(facts: &Facts<'_, impl Store>) -> bool {
+    facts.is_learner() && !facts.store.has_disk_room()
 }

@@ -94,7 +94,7 @@ impl RecentChanges {
     }
 
     /// Appends the changes in a catch-up part, whose source knows none up to `forgotten`.
-    pub(super) fn push_copied(&mut self, objects: Vec<Changed>, forgotten: Seq, retention: Retention) {
+    pub(crate) fn push_copied(&mut self, objects: Vec<Changed>, forgotten: Seq, retention: Retention) {
         let mut changed: Vec<(Seq, Key)> = objects.into_iter().map(|one| (one.seq, one.key)).collect();
         changed.retain(|(seq, _)| *seq > Seq(0));
         changed.sort_unstable();

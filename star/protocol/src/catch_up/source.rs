@@ -42,15 +42,15 @@ pub(crate) struct Request {
 }
 
 /// What a part is built from, besides the store.
-pub(super) struct Contents<'a> {
-    pub(super) recent: &'a RecentChanges,
-    pub(super) sessions: &'a Sessions,
-    pub(super) version_floor: Version,
-    pub(super) repairs: &'a ValueRepairs,
+pub(crate) struct Contents<'a> {
+    pub(crate) recent: &'a RecentChanges,
+    pub(crate) sessions: &'a Sessions,
+    pub(crate) version_floor: Version,
+    pub(crate) repairs: &'a ValueRepairs,
 }
 
 /// What the replica must do about a request.
-pub(super) enum Answer {
+pub(crate) enum Answer {
     /// Send this reply and its tail.
     Reply(Body, Bytes),
     /// Repair these values, for which the request waits.
@@ -221,7 +221,7 @@ impl Part {
 
 impl Source {
     /// Builds the part for a request. Returns `None` if the request waits for the disk, or the asker must ask another member.
-    pub(super) fn answer(
+    pub(crate) fn answer(
         &mut self,
         facts: &Facts<'_, impl Store>,
         contents: &Contents<'_>,
@@ -279,7 +279,7 @@ impl Source {
     }
 
     /// Removes and returns the requests that wait for the disk.
-    pub(super) fn take_waiting(&mut self) -> Vec<Request> {
+    pub(crate) fn take_waiting(&mut self) -> Vec<Request> {
         std::mem::take(&mut self.waiting)
     }
 }

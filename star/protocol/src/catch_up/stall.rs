@@ -107,57 +107,54 @@ impl JoinProgress {
     }
 }
 
-impl Replica {
-    /// Returns this server's join and its time without progress, if that is long enough to report.
-    pub(crate) fn stalled_join<S>(&self, facts: &Facts<'_, S>) -> Option<(StalledJoin, Duration)> {
-        let join = self.copy.learner.join();
-        let stalled_for = join.stalled_for(facts.now, facts.config.join_timeout).filter(|_| facts.is_joining())?;
-        let restart = join.restart_in.filter(|epoch| *epoch == facts.view.epoch);
-        Some((StalledJoin::new(facts.star, self.stall_cause(facts), restart), stalled_for))
-    }
-
-    fn stall_cause<S>(&self, facts: &Facts<'_, S>) -> String {
-        let learner = &self.copy.learner;
-        let cluster = facts.shared.cluster.as_deref();
-        let name =
-            |id: ServerId| cluster.and_then(|it| it.server(id)).map_or_else(|| id.to_string(), |it| it.name.clone());
-        let leader = name(facts.view.leader);
-        if learner.lacks_objects(facts) && !learner.is_exact() {
-            let sources: Vec<String> = facts.view.serving().map(name).collect();
-            let sources = sources.join(", ");
-            return match learner.join().response {
-                Response::TooLarge => "its store is full: give the server more memory or a larger [store] \
-                                       capacity_bytes, or delete objects"
-                    .to_owned(),
-                Response::Missing => {
-                    format!("no member sends it data: check the logs and disks of {sources}, and the network to them")
-                }
-                Response::Useless => {
-                    format!("the members have applied fewer writes than it has: check the logs of {sources}")
-                }
-            };
-        }
-        let is_member = self.view.is_member(facts.config.me);
-        if is_member && !self.installed {
-            format!("the leader {leader} has not completed the view change: check its log, and the network to it")
-        } else if is_member && (self.order.ready() < self.base || self.order.committed() < learner.goal()) {
-            format!("it waits for writes from the leader {leader}: check that server's log, and the network to it")
-        } else if !self.may_advance(facts.config) {
-            "its journal is not synced: check its disk".to_owned()
-        } else if self.awaits_holders(facts.config, cluster) {
-            "another member has not synced its journal: check the disks of the other servers".to_owned()
-        } else {
-            "the control plane has not recorded its next step: check the voters, or Redis".to_owned()
-        }
-    }
-}
-
 /// Describes stalled joins in one sentence, with the cause of the oldest.
 pub(crate) fn describe(joins: &[(StalledJoin, Duration)]) -> Option<String> {
     let (oldest, stalled_for) = joins.iter().rev().max_by_key(|(_, stalled_for)| *stalled_for)?;
     let others = if joins.len() > 1 { format!(" and {} more", joins.len() - 1) } else { String::new() };
     let seconds = stalled_for.as_secs();
     Some(format!("no progress in star {}{others} for {seconds} s, because {}", oldest.star, oldest.cause))
+}
+
+/// Returns this server's join and its time without progress, if that is long enough to report.
+pub(crate) fn stalled_join<S>(replica: &Replica, facts: &Facts<'_, S>) -> Option<(StalledJoin, Duration)> {
+    let join = replica.learner.join();
+    let stalled_for = join.stalled_for(facts.now, facts.config.join_timeout).filter(|_| facts.is_joining())?;
+    let restart = join.restart_in.filter(|epoch| *epoch == facts.view.epoch);
+    Some((StalledJoin::new(facts.star, stall_cause(replica, facts), restart), stalled_for))
+}
+
+fn stall_cause<S>(replica: &Replica, facts: &Facts<'_, S>) -> String {
+    let learner = &replica.learner;
+    let cluster = facts.shared.cluster.as_deref();
+    let name = |id: ServerId| cluster.and_then(|it| it.server(id)).map_or_else(|| id.to_string(), |it| it.name.clone());
+    let leader = name(facts.view.leader);
+    if learner.lacks_objects(facts) && !learner.is_exact() {
+        let sources: Vec<String> = facts.view.serving().map(name).collect();
+        let sources = sources.join(", ");
+        return match learner.join().response {
+            Response::TooLarge => "its store is full: give the server more memory or a larger [store] \
+                                       capacity_bytes, or delete objects"
+                .to_owned(),
+            Response::Missing => {
+                format!("no member sends it data: check the logs and disks of {sources}, and the network to them")
+            }
+            Response::Useless => {
+                format!("the members have applied fewer writes than it has: check the logs of {sources}")
+            }
+        };
+    }
+    let is_member = replica.view.is_member(facts.config.me);
+    if is_member && !replica.installed {
+        format!("the leader {leader} has not completed the view change: check its log, and the network to it")
+    } else if is_member && (replica.order.ready() < replica.base || replica.order.committed() < learner.goal()) {
+        format!("it waits for writes from the leader {leader}: check that server's log, and the network to it")
+    } else if !replica.may_advance(facts.config) {
+        "its journal is not synced: check its disk".to_owned()
+    } else if replica.awaits_holders(facts.config, cluster) {
+        "another member has not synced its journal: check the disks of the other servers".to_owned()
+    } else {
+        "the control plane has not recorded its next step: check the voters, or Redis".to_owned()
+    }
 }
 
 #[cfg(test)]

@@ -56,13 +56,13 @@ pub(super) struct WriteBudget {
 
 impl WriteBudget {
     /// Records that the learner has fetched a full part with this many writes, and is still behind `committed`.
-    pub(super) fn add(&mut self, fetched: u64, committed: Seq) {
+    pub(crate) fn add(&mut self, fetched: u64, committed: Seq) {
         // Writes that were stamped before the limit arrived are not charged, or clients would wait until all of them are fetched.
         self.doubled_limit = Some(self.doubled_limit.unwrap_or(0).max(2 * committed.0) + fetched);
     }
 
     /// Returns the last seq that the leader may assign. A learner that is behind permits one write for every two that it fetches.
-    pub(super) fn limit(&self, config: &NodeConfig, recent: &RecentChanges, position: Seq) -> Seq {
+    pub(crate) fn limit(&self, config: &NodeConfig, recent: &RecentChanges, position: Seq) -> Seq {
         match self.doubled_limit {
             Some(doubled) => Seq(doubled / 2),
             None => Seq(position.0.saturating_add(window(config, recent) as u64)),
@@ -105,14 +105,14 @@ impl WriteLimits {
     }
 
     /// Keeps the limits of servers that are still learners. The takeover decides which writes are stamped next.
-    pub(super) fn on_view(&mut self, view: &View, now: Time) {
+    pub(crate) fn on_view(&mut self, view: &View, now: Time) {
         self.by_learner.retain(|learner, _| view.learners.contains(learner));
         (self.waiting, self.waiting_ids) = Default::default();
         self.update(now);
     }
 
     /// Records a learner's limit. It counts from the next [`Self::update`].
-    pub(super) fn set(&mut self, learner: ServerId, last: Seq, now: Time) {
+    pub(crate) fn set(&mut self, learner: ServerId, last: Seq, now: Time) {
         let limit = self.by_learner.entry(learner).or_insert(Limit { last, received_at: now, lifetime: LIFETIME_MIN });
         let interval = now.since(limit.received_at);
         // A longer interval was a stall, not a slow part.
@@ -124,17 +124,17 @@ impl WriteLimits {
     }
 
     /// Finds the lowest limit that has not expired.
-    pub(super) fn update(&mut self, now: Time) {
+    pub(crate) fn update(&mut self, now: Time) {
         let valid = self.by_learner.values().filter(|limit| now.since(limit.received_at) < limit.lifetime);
         self.lowest = valid.map(|limit| limit.last).min();
     }
 
-    pub(super) fn has_waiting(&self) -> bool {
+    pub(crate) fn has_waiting(&self) -> bool {
         !self.waiting.is_empty()
     }
 
     /// Dequeues the next write, if it may follow `last`.
-    pub(super) fn release(&mut self, last: Seq) -> Option<WriteId> {
+    pub(crate) fn release(&mut self, last: Seq) -> Option<WriteId> {
         let is_reached = self.is_reached(last);
         let id = self.waiting.pop_front_if(|_| !is_reached)?;
         self.waiting_ids.remove(&id);

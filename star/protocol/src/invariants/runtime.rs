@@ -6,9 +6,12 @@
 
 use std::fmt;
 
-use star_core::ids::{Epoch, Seq, StarId};
+use star_core::{
+    ids::{Epoch, Seq, StarId},
+    replication::dirty_keys::DirtyKeys,
+};
 
-use crate::{context::Shared, order::Order, replica::Replica};
+use crate::{context::Shared, membership::Membership, order::Order};
 
 /// An invariant that a running server checks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -65,58 +68,70 @@ pub(crate) struct Watermarks {
     committed: Seq,
 }
 
-impl Replica {
-    /// Continues with an empty log after `committed`. This is the only way in which `committed` may decrease.
-    pub(crate) fn reset_log(&mut self, committed: Seq) {
-        self.order = Order::after(committed);
-        self.watermarks.committed = committed;
-    }
-
+impl Watermarks {
     /// Checks the seqs and the epoch, whose invariants also hold in the middle of an event. Returns whether the server may continue.
     #[inline]
-    pub(crate) fn verify_order(&mut self, shared: &mut Shared) -> bool {
-        if self.order.committed() > self.order.ready() || self.order.ready() > self.order.last() {
-            self.record_violation(shared, Invariant::SeqOrder);
-        } else if self.order.committed() < self.watermarks.committed {
-            self.record_violation(shared, Invariant::CommittedMonotonic);
-        } else if self.view.epoch < self.watermarks.epoch {
-            self.record_violation(shared, Invariant::EpochMonotonic);
+    pub(crate) fn verify_order(
+        &mut self,
+        view: &Membership,
+        order: &Order,
+        dirty: &DirtyKeys,
+        shared: &mut Shared,
+    ) -> bool {
+        if order.committed() > order.ready() || order.ready() > order.last() {
+            self.record_violation(view, order, dirty, shared, Invariant::SeqOrder);
+        } else if order.committed() < self.committed {
+            self.record_violation(view, order, dirty, shared, Invariant::CommittedMonotonic);
+        } else if view.epoch < self.epoch {
+            self.record_violation(view, order, dirty, shared, Invariant::EpochMonotonic);
         } else if !shared.is_replaying {
-            self.watermarks = Watermarks { epoch: self.view.epoch, committed: self.order.committed() };
+            *self = Self { epoch: view.epoch, committed: order.committed() };
         }
         shared.violation.is_none()
     }
 
     /// Checks all invariants that hold between two events.
     #[inline]
-    pub(crate) fn verify(&mut self, shared: &mut Shared) {
-        self.verify_order(shared);
-        if self.dirty.len() as u64 > self.order.ready().0.wrapping_sub(self.order.committed().0) {
-            self.record_violation(shared, Invariant::DirtyKeysBounded);
+    pub(crate) fn verify(&mut self, view: &Membership, order: &Order, dirty: &DirtyKeys, shared: &mut Shared) {
+        self.verify_order(view, order, dirty, shared);
+        if dirty.len() as u64 > order.ready().0.wrapping_sub(order.committed().0) {
+            self.record_violation(view, order, dirty, shared, Invariant::DirtyKeysBounded);
         }
         if shared.own.count == 0 && shared.own.bytes != 0 {
-            self.record_violation(shared, Invariant::BufferAccounting);
+            self.record_violation(view, order, dirty, shared, Invariant::BufferAccounting);
         }
     }
 
     /// Records the server's first violation. A replay is exempt, so that tools can read any journal; its result is checked.
     #[cold]
     #[inline(never)]
-    pub(crate) fn record_violation(&self, shared: &mut Shared, invariant: Invariant) {
+    pub(crate) fn record_violation(
+        &self,
+        view: &Membership,
+        order: &Order,
+        dirty: &DirtyKeys,
+        shared: &mut Shared,
+        invariant: Invariant,
+    ) {
         if shared.is_replaying || shared.violation.is_some() {
             return;
         }
         let state = format!(
             "epoch {}, committed {}, ready {}, log up to {}, {} dirty keys, {} bytes in flight; earlier epoch {}, committed {}",
-            self.view.epoch,
-            self.order.committed(),
-            self.order.ready(),
-            self.order.last(),
-            self.dirty.len(),
+            view.epoch,
+            order.committed(),
+            order.ready(),
+            order.last(),
+            dirty.len(),
             shared.own.bytes,
-            self.watermarks.epoch,
-            self.watermarks.committed,
+            self.epoch,
+            self.committed,
         );
-        shared.violation = Some(Box::new(Violation { invariant, star: self.star, state }));
+        shared.violation = Some(Box::new(Violation { invariant, star: view.star, state }));
+    }
+
+    /// Permits `committed` to fall to this seq, because the replica's order is replaced.
+    pub(crate) fn restart_at(&mut self, committed: Seq) {
+        self.committed = committed;
     }
 }

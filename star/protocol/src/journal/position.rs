@@ -4,10 +4,7 @@
 //! After a gap in the log, they show which stars have lost records, which seqs the later writes have, and where each log ends.
 
 use serde::{Deserialize, Serialize};
-use star_core::{
-    ids::{Epoch, StarId},
-    view::LogEnd,
-};
+use star_core::{ids::StarId, view::LogEnd};
 
 use super::stored::LogEndFormat;
 use crate::replica::Replica;
@@ -28,17 +25,6 @@ pub(crate) struct Position {
     pub(super) end: LogEnd,
 }
 
-/// What a replica counts for its [`Position`].
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Tally {
-    /// The number of the star's records that the journal has received.
-    pub(super) records: u64,
-    /// The epoch whose order the log follows ([`LogEnd::epoch`]).
-    pub(crate) order: Epoch,
-    /// The last turn with a record of the star.
-    pub(super) turn: u64,
-}
-
 /// What the journal needs to write positions.
 #[derive(Debug, Default)]
 pub(super) struct Positions {
@@ -47,27 +33,6 @@ pub(super) struct Positions {
     /// Where the rotation continues.
     next: usize,
     buffer: Vec<Position>,
-}
-
-impl Replica {
-    /// Where this server's log of the star ends.
-    pub(crate) fn log_end(&self) -> LogEnd {
-        LogEnd::new(self.disk.tally.order, self.order.ready(), self.order.committed())
-    }
-
-    /// What the journal has of the star; `None` if its end is damaged.
-    pub(super) fn position(&self) -> Option<Position> {
-        if self.disk.attachment.is_writing() {
-            Some(Position { star: self.star, records: self.disk.tally.records, end: self.log_end() })
-        } else {
-            self.disk.attachment.frozen()
-        }
-    }
-
-    /// Records that the store has objects of the star that no journal record explains.
-    pub(crate) fn mark_discontinuity(&mut self) {
-        self.disk.tally.records += DISCONTINUITY;
-    }
 }
 
 impl Positions {

@@ -13,7 +13,8 @@ use star_core::{
 };
 
 use super::{
-    Change, Journal, Record, RecoverError, decode_all, position::Position, replay::StarReplay, snapshot::SnapshotId,
+    Change, Journal, Record, RecoverError, decode_all, position::Position, redo, replay::StarReplay,
+    snapshot::SnapshotId,
 };
 use crate::{
     context::{Context, Io},
@@ -213,7 +214,7 @@ impl<'b> Recovery<'b> {
 
     /// Ends the replay of the next star.
     pub(crate) fn finish(&mut self, replica: &mut Replica, cx: &mut Context<'_, impl Io>) {
-        replica.finish_replay(cx);
+        redo::finish_replay(replica, cx);
         self.recovered.logs.extend(self.replays.pop_front().map(|replay| (replica.star, replay.finish(replica, cx))));
     }
 
@@ -234,13 +235,13 @@ impl<'b> Recovery<'b> {
                 (Record::Run(incarnation), _) => self.recovered.redo_incarnation(incarnation),
                 (Record::Cluster(cluster), _) => self.recovered.redo_cluster(&cluster)?,
                 (Record::Star(star, change), value) => {
-                    cx.touch(&mut replicas[index_of(replicas, star)?]).redo(cx, change, value);
+                    redo::redo(cx.touch(&mut replicas[index_of(replicas, star)?]), cx, change, value);
                 }
                 (Record::Positions(_, positions), _) => position = positions.first().copied(),
             }
         }
         if let Some(position) = position {
-            replicas[index_of(replicas, position.star)?].disk.tally.order = position.end.epoch;
+            replicas[index_of(replicas, position.star)?].journal.restore_log_epoch(position.end.epoch);
         }
         Ok(position)
     }

@@ -7,15 +7,10 @@ use std::collections::BTreeMap;
 use star_core::{
     ids::Version,
     key::Key,
-    store::{Commit, Modified, REFERENCED_BYTES_MIN, Store, StoredEncoding, ValueFault, ValueRef, prelude::*},
+    store::{Commit, Modified, REFERENCED_BYTES_MIN, Store, StoredEncoding, ValueRef},
 };
 
-use super::RecoverError;
-use crate::{
-    context::{Context, Io},
-    message::{Changed, Content, Operation},
-    replica::Replica,
-};
+use crate::message::{Changed, Content};
 
 /// The referenced values of a catch-up reply, by the index of their objects.
 pub(crate) type CopiedValues = BTreeMap<u32, ValueRef>;
@@ -37,27 +32,4 @@ pub(crate) fn publish_reference(
 ) -> bool {
     let place = store.place_reference(key, encoding, reference);
     place.map(|place| store.publish(Commit { modified: written.1, ..Commit::new(key, place, written.0) })).is_ok()
-}
-
-impl Replica {
-    /// Replaces the references of uncommitted writes by their values. Returns false if a value is damaged; its write keeps the reference.
-    pub(super) fn load_referenced(&mut self, cx: &mut Context<'_, impl Io>) -> Result<bool, RecoverError> {
-        let mut is_intact = true;
-        for write in self.buffer.values_mut() {
-            let (Some(stub), Operation::Set(encoding)) = (write.place, write.head.operation) else { continue };
-            let Some(reference) = cx.store.placed_reference(stub) else { continue };
-            match cx.store.read_reference(&write.head.key, encoding, &reference) {
-                Ok(value) => match cx.store.place_value(&write.head.key, encoding, &value) {
-                    Ok(place) => {
-                        cx.store.discard(stub);
-                        write.place = Some(place);
-                    }
-                    Err(_) => cx.shared.counters.no_space += 1,
-                },
-                Err(ValueFault::Inaccessible(cause)) => return Err(RecoverError::ValueFileInaccessible(cause)),
-                Err(_) => is_intact = false,
-            }
-        }
-        Ok(is_intact)
-    }
 }

@@ -9,12 +9,13 @@ use star_core::{ids::Incarnation, store::prelude::*, view::Replayed};
 
 use self::earlier_changes::EarlierChanges;
 use super::{
-    Attachment, Change, JournalBug, RecoverError, migrate, position::Position, salvaged_entries::Collector,
+    Change, JournalBug, RecoverError, migrate, position::Position, redo, salvaged_entries::Collector,
     snapshot::SnapshotId,
 };
 use crate::{
     catch_up::{Retention, changes_retained},
     context::{Context, Io},
+    repair,
     replica::Replica,
 };
 
@@ -103,12 +104,12 @@ impl<'b> StarReplay<'b> {
                     // Otherwise each later start would find the same record.
                     cx.store.request_snapshot(replica.star);
                     self.records += 1;
-                    replica.redo(cx, change, value);
+                    redo::redo(replica, cx, change, value);
                 }
             }
             (Mode::Applying, _) => {
                 self.records += 1;
-                replica.redo(cx, change, value);
+                redo::redo(replica, cx, change, value);
             }
         }
     }
@@ -149,7 +150,7 @@ impl<'b> StarReplay<'b> {
         if self.mode == Mode::Applying {
             self.records = position.records;
             self.is_counted = true;
-            replica.disk.tally.order = position.end.epoch;
+            replica.journal.restore_log_epoch(position.end.epoch);
             replica.commit_to(cx, position.end.committed);
         } else {
             self.collector.take_position(position.end);
@@ -165,8 +166,8 @@ impl<'b> StarReplay<'b> {
         replica: &mut Replica,
         cx: &mut Context<'_, impl Io>,
     ) -> Result<(), RecoverError> {
-        if !replica.load_referenced(cx)? {
-            replica.add_tail(cx.store, &mut self.collector.salvaged);
+        if !redo::load_referenced(replica, cx)? {
+            repair::add_tail(replica, cx.store, &mut self.collector.salvaged);
             replica.discard_after(cx, replica.order.committed());
             self.mode = Mode::Collecting;
         }
@@ -175,13 +176,12 @@ impl<'b> StarReplay<'b> {
 
     /// Finishes the replay at the end of the log. A star that has lost records is detached.
     pub(super) fn finish(self, replica: &mut Replica, cx: &mut Context<'_, impl Io>) -> Replayed {
-        replica.disk.tally.records = self.records;
+        replica.journal.restore_records(self.records);
         if self.mode == Mode::Applying {
             return Replayed::Intact(replica.log_end());
         }
-        replica.disk.attachment = Attachment::Detached(self.end);
-        cx.store.suspend_snapshots(replica.star);
-        replica.begin_log_repair(cx.store, self.collector.salvaged);
+        replica.journal.detach_at(cx, self.end);
+        repair::begin_log_repair(replica, cx.store, self.collector.salvaged);
         Replayed::Damaged { prefix: replica.log_end(), end: self.end.map(|position| position.end) }
     }
 }

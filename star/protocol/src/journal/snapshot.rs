@@ -15,12 +15,10 @@ use super::{
     stored::{EvictedFormat, StoredResults, StoredResumed},
 };
 use crate::{
-    catch_up::RecentChanges,
     config::NodeConfig,
     context::{Context, Io},
     message::Evicted,
     replica::Replica,
-    sessions::Sessions,
 };
 
 /// A snapshot's id: the turn at whose end it was taken. The log has a marker with this id at that point.
@@ -54,47 +52,26 @@ impl State {
     pub(super) fn history(&self) -> Epoch {
         self.resumed.map_or(self.founded, |resumed| resumed.0.epoch)
     }
-}
 
-impl Replica {
-    pub(super) fn state(&self, config: &NodeConfig) -> State {
+    pub(crate) fn of(replica: &Replica, config: &NodeConfig) -> Self {
         // Results of later requests that came by catch-up have no position in this server's order yet.
-        let last = if self.order.ready() == self.order.committed() { Seq(u64::MAX) } else { self.order.committed() };
-        let mut remembered = self.sessions.changes(Seq(0), last, usize::MAX);
+        let last =
+            if replica.order.ready() == replica.order.committed() { Seq(u64::MAX) } else { replica.order.committed() };
+        let mut remembered = replica.sessions.changes(Seq(0), last, usize::MAX);
         if config.has_bug(JournalBug::SnapshotLacksResults) {
             remembered.clear();
         }
-        let View { epoch, founded, resumed, .. } = *self.view;
-        State {
+        let View { epoch, founded, resumed, .. } = *replica.view;
+        Self {
             epoch,
             founded,
             resumed: resumed.map(StoredResumed),
-            committed: self.order.committed(),
-            version_floor: self.version_floor,
-            goal: self.copy.learner.goal(),
+            committed: replica.order.committed(),
+            version_floor: replica.version_floor,
+            goal: replica.learner.goal(),
             remembered: remembered.iter().map(|(_, change)| change.to_remembered().into()).collect(),
-            evicted: self.sessions.evicted(),
+            evicted: replica.sessions.evicted(),
         }
-    }
-
-    /// Restores the state of a snapshot whose objects are already in the store.
-    pub(super) fn redo_state(&mut self, cx: &mut Context<'_, impl Io>, state: State) {
-        self.view.set_epochs(state.epoch, state.founded, state.resumed.map(|resumed| resumed.0));
-        self.restore_state(cx, state);
-    }
-
-    /// Restores such a state, but keeps the view.
-    pub(crate) fn restore_state(&mut self, cx: &mut Context<'_, impl Io>, state: State) {
-        let State { committed, version_floor, goal, remembered, evicted, .. } = state;
-        self.reset_log(committed);
-        self.version_floor = version_floor;
-        self.copy.learner.restore_goal(goal);
-        // Copied objects may be newer than the committed seq, and the snapshot does not record which ones.
-        let is_old = cx.config.has_bug(JournalBug::CopiesTakenForOld);
-        self.copy.recent = RecentChanges::after(if is_old { committed } else { committed.max(goal) });
-        self.sessions = Sessions::default();
-        let remembered = remembered.into_iter().map(Into::into).collect();
-        self.sessions.take(cx.now, remembered, evicted, cx.config.sessions_max);
     }
 }
 
@@ -105,25 +82,26 @@ pub(crate) fn start_snapshot(replica: &mut Replica, cx: &mut Context<'_, impl Io
     // There is nothing to save before the server has joined a cluster.
     let Some(cluster) = cx.shared.cluster.clone() else { return };
     // Until that is decided, only the mapped store has the data from which the star may resume.
-    if replica.may_resume_later(&cluster, cx.config.me) {
+    if replica.recorded.may_resume_later(&replica.view, &cluster, cx.config.me) {
         return;
     }
     let id = SnapshotId { run: cx.config.incarnation, turn: cx.shared.journal.turn };
-    if !cx.touch(replica).attach_for_snapshot(cx) {
+    cx.touch(replica);
+    if !replica.journal.attach_for_snapshot(cx, &replica.order) {
         return;
     }
-    replica.write(cx, Change::Snapshot(id), &[]);
+    replica.journal.write(cx, &replica.order, Change::Snapshot(id), &[]);
     let mut state = Journal { is_on: true, ..Journal::default() };
     state.add(&Record::Star(star, Change::Snapshot(id)), &[]);
     state.add(&Record::Run(cx.config.incarnation), &[]);
     state.cluster(&cluster);
-    state.add(&Record::Star(star, Change::State(Box::new(replica.state(cx.config)))), &[]);
+    state.add(&Record::Star(star, Change::State(Box::new(State::of(replica, cx.config)))), &[]);
     for (_, stamp) in replica.order.iter_ready() {
         let write = replica.buffer.get(&stamp.write).filter(|_| stamp.is_remembered());
         state.ready(cx.store, star, stamp, write);
     }
-    if replica.disk.kept_up_to > Seq(0) {
-        state.add(&Record::Star(star, Change::KeptUpTo(replica.disk.kept_up_to)), &[]);
+    if replica.journal.kept_up_to() > Seq(0) {
+        state.add(&Record::Star(star, Change::KeptUpTo(replica.journal.kept_up_to())), &[]);
     }
     // An epoch that is recorded twice means that the replica held all writes that preceded it.
     let taken_over = replica.taken_over();

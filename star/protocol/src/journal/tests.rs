@@ -9,8 +9,9 @@ mod second_copy;
 
 use bytes::Bytes;
 use star_core::{
+    View,
     collections::Map,
-    ids::{RequestId, Version},
+    ids::{Epoch, RequestId, Seq, Version},
     key::Key,
     message::Condition,
     protocol::{Effect, Input, Protocol},
@@ -21,7 +22,7 @@ use star_core::{
 
 use super::*;
 use crate::{
-    Bug, Control,
+    Bug, Control, StarNode,
     acks::Commit,
     message::{
         Body, Changed, ChangedObject, Changes, Content, Evicted, Operation, Outcome, PassOn, WriteHead, WriteId,

@@ -35,7 +35,7 @@ pub enum CopyState {
 }
 
 /// Continues the verification of a copy that is complete and on disk, and returns its state.
-pub(super) fn verify_copy(store: &mut impl Store, config: &NodeConfig, star: StarId) -> CopyState {
+pub(crate) fn verify_copy(store: &mut impl Store, config: &NodeConfig, star: StarId) -> CopyState {
     let is_verified = store.verify_star(star, config.copy_bytes_per_second);
     let damaged = store.damaged_keys(None, DAMAGED_KEYS_MAX);
     let is_damaged = damaged.len() == DAMAGED_KEYS_MAX || damaged.iter().any(|key| key.star(config.stars) == star);
@@ -59,7 +59,7 @@ fn has_objects(facts: &Facts<'_, impl Store>) -> bool {
 
 /// Why a copy is kept for now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Obstacle {
+pub(crate) enum Obstacle {
     /// A recovery may still need it.
     Recovery,
     FewReplicas,
@@ -106,7 +106,7 @@ pub(crate) struct DropProgress {
 
 impl DropProgress {
     /// Forgets the confirmations of the previous view.
-    pub(super) fn on_view(&mut self, facts: &Facts<'_, impl Store>) {
+    pub(crate) fn on_view(&mut self, facts: &Facts<'_, impl Store>) {
         let is_new = facts.is_learner() && (self.is_removing || !has_objects(facts));
         let is_partial = is_new || (self.is_partial && !facts.view.is_member(facts.config.me));
         *self = Self { is_removing: self.is_removing, is_partial, ..Self::default() };
@@ -133,11 +133,11 @@ impl DropProgress {
         self.confirmed_since.is_some()
     }
 
-    pub(super) fn begin_removal(&mut self) {
+    pub(crate) fn begin_removal(&mut self) {
         *self = Self { is_removing: true, is_partial: self.is_partial, ..Self::default() };
     }
 
-    pub(super) fn end_removal(&mut self) {
+    pub(crate) fn end_removal(&mut self) {
         self.is_removing = false;
     }
 
@@ -165,7 +165,7 @@ impl DropProgress {
     }
 
     /// Returns what in the cluster's state speaks against asking the members.
-    pub(super) fn obstacle<S>(&self, facts: &Facts<'_, S>, policy: DropPolicy) -> Option<Obstacle> {
+    pub(crate) fn obstacle<S>(&self, facts: &Facts<'_, S>, policy: DropPolicy) -> Option<Obstacle> {
         let Facts { config, star, view, .. } = *facts;
         let Some(cluster) = facts.shared.cluster.as_deref() else { return Some(Obstacle::Recovery) };
         let Some(me) = cluster.server(config.me) else { return Some(Obstacle::Recovery) };

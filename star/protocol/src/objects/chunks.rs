@@ -1,29 +1,26 @@
-//! The two rules that keep every object's chunks, and the collection of chunks that nothing references.
+//! Garbage collection: chooses the chunks that nothing references, for the leader to delete.
 //!
-//! 1. The leader accepts an object only if all its chunks exist.
-//! 2. It accepts the delete of a chunk only if no object and no hold references the chunk's run.
+//! Without journals, collects the chunks of a replaced object at once if no reader can need them. With journals, the store evicts them.
 //!
-//! Both count the writes that are stamped and not committed. Neither needs a clock.
+//! A stream takes its hold only after 2 s. Until then the leader knows of it because a member has served the object's runs, and has told
+//! the leader. That message precedes the member's ack of any later write. If it is lost, the stream fails with `REPLACED`.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::{collections::BTreeMap, time::Duration};
 
 use star_core::{
+    ids::Epoch,
     key::Key,
-    message::Condition,
-    object::{Catalog, ChunkRanges, RunId, Trailer, is_internal},
+    object::{Catalog, RunId, Trailer},
     store::{Availability, KeyScan, prelude::*},
     time::Time,
 };
 
-use super::{ObjectBug, early_collection::RecentReaders, trailer_of};
+use super::{ObjectBug, Stamped};
 use crate::{
     cold_keys::fetch_scan,
     context::{Context, Io},
-    message::{Operation, WriteHead},
-    replica::Replica,
+    membership::Membership,
+    message::Body,
 };
 
 /// The most chunks of a star whose deletes start in one tick.
@@ -39,8 +36,8 @@ pub(crate) struct Collector {
     /// Those whose delay had passed at the last review.
     due: Vec<RunId>,
     /// Runs that need no delay, because they have no readers.
-    pub(super) unread: Vec<RunId>,
-    pub(super) readers: RecentReaders,
+    unread: Vec<RunId>,
+    readers: RecentReaders,
     next_review: Time,
     /// [`star_core::status::Counters::no_space`] at the last tick.
     shortages: u64,
@@ -50,11 +47,11 @@ pub(crate) struct Collector {
 
 impl Collector {
     /// Records the server's count of refusals for lack of space, and returns whether it has grown.
-    pub(super) fn record_shortages(&mut self, shortages: u64) -> bool {
+    pub(crate) fn record_shortages(&mut self, shortages: u64) -> bool {
         std::mem::replace(&mut self.shortages, shortages) != shortages
     }
 
-    pub(super) fn review(&mut self, now: Time, catalog: &Catalog, delay: Duration) {
+    pub(crate) fn review(&mut self, now: Time, catalog: &Catalog, delay: Duration) {
         if now < self.next_review {
             return;
         }
@@ -66,106 +63,127 @@ impl Collector {
         let due = self.unreferenced_since.iter().filter(|(_, since)| now.since(**since) >= delay);
         self.due = due.map(|(run, _)| *run).collect();
     }
-}
 
-impl Replica {
-    /// Rule 1: returns whether all chunks that a write references exist, with the sizes that it expects, and its fence too.
-    #[cold]
-    pub(crate) fn has_chunks(&self, cx: &Context<'_, impl Io>, head: &WriteHead) -> bool {
-        if is_internal(head.key.as_str()) || cx.config.has_bug(ObjectBug::ChunksNotChecked) {
-            return true;
-        }
-        let Some(trailer) = self.buffer.get(&head.id).and_then(|write| trailer_of(cx.store, write)) else {
-            return false;
-        };
-        let has_ended =
-            |fence: RunId| self.latest_value_bytes(cx, &fence.hold_key(self.star, cx.config.stars)).is_none();
-        if trailer.fence().is_some_and(has_ended) && !cx.config.has_bug(ObjectBug::FenceIgnored) {
-            return false;
-        }
-        ChunkRanges::new(trailer.runs(), 0..trailer.size()).all(|part| {
-            let key = part.run.chunk_key(part.index, self.star, cx.config.stars);
-            self.latest_value_bytes(cx, &key) == Some(part.chunk_bytes)
-        })
-    }
-
-    /// Returns the length that a key's value has after all stamped writes.
-    fn latest_value_bytes(&self, cx: &Context<'_, impl Io>, key: &Key) -> Option<usize> {
-        match self.latest_write(key).map(|write| &write.head) {
-            Some(head) if head.operation != Operation::Delete => Some(head.value_bytes as usize),
-            Some(_) if !cx.config.has_bug(ObjectBug::UncommittedDeleteIgnored) => None,
-            _ => cx.store.header_of(key).map(|header| header.value_bytes),
-        }
-    }
-
-    /// Rule 2: returns whether a key is a chunk that must stay.
-    #[inline]
-    pub(crate) fn is_referenced_chunk(&self, cx: &Context<'_, impl Io>, key: &Key) -> bool {
-        RunId::of_chunk(key.as_str()).is_some_and(|run| {
-            !cx.config.has_bug(ObjectBug::ReferencesNotRechecked)
-                && (cx.store.catalog(self.star).is_referenced(run) || self.uncommitted_references(cx).contains(&run))
-        })
-    }
-
-    /// Returns the runs that stamped, uncommitted writes reference.
-    fn uncommitted_references(&self, cx: &Context<'_, impl Io>) -> BTreeSet<RunId> {
-        if cx.config.has_bug(ObjectBug::UncommittedReferenceIgnored) {
-            return BTreeSet::new();
-        }
-        let trailers =
-            self.buffer.values().filter(|write| write.seq.is_some()).filter_map(|write| trailer_of(cx.store, write));
-        trailers.flat_map(Trailer::runs).map(|run| run.id).collect()
-    }
-
-    /// Continues a collection that waits for keys from the disk.
-    pub(crate) fn continue_collection(&mut self, cx: &mut Context<'_, impl Io>) {
-        let has_capacity = self.order.last().0 - self.order.committed().0 < super::UNCOMMITTED_MAX;
-        if std::mem::take(&mut self.collector.awaits_keys) && has_capacity && self.can_delete(cx) {
-            self.collect_chunks(cx, false);
-            self.advance(cx);
-        }
-    }
-
-    /// At the leader: stamps deletes of chunks without references. The delay lets readers finish, unless space is short.
-    pub(super) fn collect_chunks(&mut self, cx: &mut Context<'_, impl Io>, was_refused: bool) {
-        let garbage = cx.store.catalog(self.star).garbage();
-        // The second copy may still have an earlier object of these chunks, and its scan would remove them before it replaces that.
-        if garbage.is_empty() || self.needs_second_copy(cx.config) || cx.config.has_bug(ObjectBug::GarbageKept) {
-            return;
-        }
+    /// Returns the next chunks to delete. The delay lets readers finish, unless space is short.
+    pub(crate) fn choose_chunks(
+        &mut self,
+        cx: &Context<'_, impl Io>,
+        stamped: Stamped<'_>,
+        was_refused: bool,
+    ) -> Vec<Key> {
+        let garbage = cx.store.catalog(stamped.star).garbage();
         if was_refused || !cx.store.has_disk_room() || cx.store.free_bytes() < cx.store.usage().capacity_bytes / 4 {
-            self.collector.due = garbage.iter().take(DELETES_PER_TICK).copied().collect();
+            self.due = garbage.iter().take(DELETES_PER_TICK).copied().collect();
         }
-        let referenced = self.uncommitted_references(cx);
+        let referenced = stamped.uncommitted_references(cx);
         let mut keys = Vec::new();
         while keys.len() < DELETES_PER_TICK {
-            let Collector { unread, due, .. } = &mut self.collector;
+            let Self { unread, due, .. } = self;
             let queue = if unread.is_empty() { due } else { unread };
             let Some(run) = queue.pop() else { break };
             if garbage.contains(&run) && !referenced.contains(&run) {
                 let prefix = run.chunk_prefix();
                 // The deletes of the last ticks may still be in flight.
                 let limit = 8 * DELETES_PER_TICK;
-                match fetch_scan(cx.store, || KeyScan::of_star(self.star, &prefix, None, limit)) {
+                match fetch_scan(cx.store, || KeyScan::of_star(stamped.star, &prefix, None, limit)) {
                     Availability::Ready => {}
                     Availability::Pending => {
                         queue.push(run);
-                        self.collector.awaits_keys = true;
+                        self.awaits_keys = true;
                         break;
                     }
                     Availability::Damaged => continue,
                 }
-                cx.store.list(self.star, &prefix, None, &mut |key| {
-                    keys.extend(Some(Key::new(key)).filter(|key| !self.dirty.contains_key(key)));
+                cx.store.list(stamped.star, &prefix, None, &mut |key| {
+                    keys.extend(Some(Key::new(key)).filter(|key| !stamped.dirty.contains_key(key)));
                     keys.len() < DELETES_PER_TICK
                 });
                 queue.extend((keys.len() == DELETES_PER_TICK).then_some(run));
             }
         }
-        for key in keys {
-            if self.can_delete(cx) {
-                self.delete_internally(cx, key, Condition::Always);
-            }
+        keys
+    }
+
+    /// Returns whether a collection has waited for keys from the disk, and ends that wait.
+    pub(crate) fn take_awaits_keys(&mut self) -> bool {
+        std::mem::take(&mut self.awaits_keys)
+    }
+
+    /// Returns whether runs have lost their last reference since [`Self::take_releases`].
+    #[inline]
+    pub(crate) fn has_releases(&self, catalog: &Catalog) -> bool {
+        catalog.release_count() != self.readers.seen_releases
+    }
+
+    /// Counts the catalog's released runs as considered, and returns the earlier count.
+    pub(crate) fn take_releases(&mut self, catalog: &Catalog) -> u64 {
+        std::mem::replace(&mut self.readers.seen_releases, catalog.release_count())
+    }
+
+    /// Queues the runs without readers among those released after the count `seen`. Returns whether any such run is queued.
+    pub(crate) fn queue_unread(&mut self, catalog: &Catalog, seen: u64) -> bool {
+        self.unread.extend(catalog.released_after(seen).filter(|run| !self.readers.may_read(*run)));
+        !self.unread.is_empty()
+    }
+
+    /// Records that a client has got the runs of a key's object, here or at a member that has reported it. `None` stands for any object.
+    pub(crate) fn record_reader(&mut self, cx: &mut Context<'_, impl Io>, view: &Membership, key: Option<&Key>) {
+        if !reports_readers(cx) || cx.config.has_bug(ObjectBug::ReadersNotRecorded) {
+            return;
+        }
+        let leads = view.is_leader();
+        let interval = cx.config.garbage_delay / REPORTS_PER_DELAY;
+        let is_due = |at: Option<Time>| leads || at.is_none_or(|at| cx.now.since(at) >= interval);
+        let readers = &mut self.readers;
+        let header = key.and_then(|key| cx.store.header_of(key));
+        let runs = header.and_then(|header| header.trailer.map(Trailer::runs)).unwrap_or_default();
+        if key.is_none() && is_due(readers.unknown) {
+            readers.unknown = Some(cx.now);
+        } else if runs.iter().any(|run| is_due(readers.runs.get(&run.id).copied())) {
+            readers.runs.extend(runs.iter().map(|run| (run.id, cx.now)));
+        } else {
+            return;
+        }
+        if !leads {
+            view.send(cx, view.leader, Body::Reader { key: key.cloned() });
         }
     }
+
+    /// Records the readers of an earlier view, which no member reports.
+    pub(crate) fn check_unknown_readers(&mut self, cx: &mut Context<'_, impl Io>, view: &Membership) {
+        let is_new_view = std::mem::replace(&mut self.readers.epoch, view.epoch) != view.epoch;
+        if is_new_view && cx.store.catalog(view.star).internal_keys() > 0 && view.serves(cx.me()) {
+            self.record_reader(cx, view, None);
+        }
+    }
+}
+
+/// A member repeats a report after this fraction of the delay of the garbage collection.
+const REPORTS_PER_DELAY: u32 = 10;
+
+#[derive(Debug, Default)]
+struct RecentReaders {
+    /// When a reader of each run was last recorded.
+    runs: BTreeMap<RunId, Time>,
+    /// The same for readers of unknown runs.
+    unknown: Option<Time>,
+    epoch: Epoch,
+    /// The number of the catalog's released runs that were considered.
+    seen_releases: u64,
+}
+
+impl RecentReaders {
+    fn expire(&mut self, now: Time, delay: Duration) {
+        self.runs.retain(|_, at| now.since(*at) < delay);
+        self.unknown.take_if(|at| now.since(*at) >= delay);
+    }
+
+    fn may_read(&self, run: RunId) -> bool {
+        self.unknown.is_some() || self.runs.contains_key(&run)
+    }
+}
+
+/// Whether members report their readers.
+pub(crate) fn reports_readers(cx: &Context<'_, impl Io>) -> bool {
+    cx.shared.cluster.as_ref().is_some_and(|cluster| !cluster.relies_on_journals())
 }

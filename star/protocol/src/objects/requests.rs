@@ -128,7 +128,7 @@ impl ObjectRequests {
         if let Some(request_id) = request.request_id_mut() {
             check(refuse_request_id(request_id).or_else(|| refuse_value(value.len(), cx.config.value_bytes_max)))?;
             let replica = cx.touch(&mut replicas[usize::from(star.0)]);
-            check(replica.refuse_service(cx))?;
+            check(replica.view.refuse_service(cx))?;
             now_ms = cx.shared.wall_clock.time(cx.now, cx.config).now_ms;
             // A deadline depends on the clocks alone.
             if !has_lifetime(&request) {

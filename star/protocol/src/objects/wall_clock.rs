@@ -228,7 +228,7 @@ impl WallClock {
     }
 
     /// Returns whether this server has just started, and a report that may still arrive could change the time.
-    pub(super) fn expects_reports(&self, now: Time, config: &NodeConfig) -> bool {
+    pub(crate) fn expects_reports(&self, now: Time, config: &NodeConfig) -> bool {
         self.complete_at.is_none_or(|complete_at| now < complete_at)
             && self.readings().count() < self.electorate.size.max(1)
             && (self.own.is_none() || is_uncertain(self.time(now, config)))

@@ -6,10 +6,7 @@
 use star_core::store::Modified;
 
 use super::{ObjectBug, wall_clock::Reading};
-use crate::{
-    context::{Context, Io},
-    replica::Replica,
-};
+use crate::context::{Context, Io};
 
 /// An earlier write's time is ignored if it is further ahead of the median. A client chose it, or the clocks were set back.
 const LEAD_MS_MAX: u64 = 1000;
@@ -47,31 +44,29 @@ impl WriteClock {
         }
         self.latest_ms
     }
-}
 
-impl Replica {
     /// Returns the time of a new write that has none in a trailer.
     #[inline]
     pub(crate) fn write_time(&mut self, cx: &Context<'_, impl Io>) -> Modified {
         let Some(median_ms) = self.cached_median_ms(cx) else { return Modified::NONE };
-        Modified::from_ms(self.write_clock.advance(median_ms)).unwrap_or(Modified::MAX)
+        Modified::from_ms(self.advance(median_ms)).unwrap_or(Modified::MAX)
     }
 
     /// Records the time of another origin's write.
     #[inline]
     pub(crate) fn observe_time(&mut self, cx: &Context<'_, impl Io>, modified: Modified) {
         let time_ms = modified.bits();
-        if time_ms > self.write_clock.latest_ms
+        if time_ms > self.latest_ms
             && self.cached_median_ms(cx).is_some_and(|median_ms| time_ms.saturating_sub(median_ms) <= LEAD_MS_MAX)
             && !cx.config.has_bug(ObjectBug::EarlierTimesIgnored)
         {
-            self.write_clock.latest_ms = time_ms;
+            self.latest_ms = time_ms;
         }
     }
 
     #[inline]
     fn cached_median_ms(&mut self, cx: &Context<'_, impl Io>) -> Option<u64> {
-        match self.write_clock.median {
+        match self.median {
             CachedMedian::Valid(reading) => Some(reading.at(cx.now)),
             CachedMedian::Disabled => None,
             CachedMedian::Invalid => self.compute_median_ms(cx),
@@ -81,13 +76,13 @@ impl Replica {
     #[cold]
     fn compute_median_ms(&mut self, cx: &Context<'_, impl Io>) -> Option<u64> {
         if cx.shared.wall_clock.omits_set_times {
-            self.write_clock.median = CachedMedian::Disabled;
+            self.median = CachedMedian::Disabled;
             return None;
         }
         let unix_ms = cx.shared.wall_clock.time(cx.now, cx.config).now_ms;
         // A report that is still missing must count as soon as it arrives.
         if !cx.shared.wall_clock.expects_reports(cx.now, cx.config) {
-            self.write_clock.median = CachedMedian::Valid(Reading { unix_ms, taken_at: cx.now });
+            self.median = CachedMedian::Valid(Reading { unix_ms, taken_at: cx.now });
         }
         Some(unix_ms)
     }

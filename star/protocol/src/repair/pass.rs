@@ -35,7 +35,7 @@ pub(crate) struct RepairPass {
 
 impl RepairPass {
     /// Records a repair whose reply has taken this long.
-    pub(super) fn on_repaired(&mut self, latency: Duration) {
+    pub(crate) fn on_repaired(&mut self, latency: Duration) {
         let fastest = self.fastest_reply.map_or(latency, |fastest| fastest.min(latency));
         self.fastest_reply = Some(fastest);
         self.growth = if latency <= fastest + QUEUE_DELAY_MAX {
@@ -48,7 +48,7 @@ impl RepairPass {
     }
 
     /// Records that a server has not replied in time.
-    pub(super) fn on_timeout(&mut self) {
+    pub(crate) fn on_timeout(&mut self) {
         self.growth = 0;
     }
 
@@ -58,7 +58,7 @@ impl RepairPass {
         if now < self.paused_until || !store.accepts_repairs() {
             return None;
         }
-        let running = || replicas.iter().flat_map(|replica| replica.disk.value_repairs.running());
+        let running = || replicas.iter().flat_map(|replica| replica.value_repairs.running());
         let count = (WINDOW_MIN + self.growth).saturating_sub(running().count());
         let bytes = running().map(u64::from).sum();
         let keys = store.damaged_keys(self.after.as_ref(), count);
@@ -76,7 +76,7 @@ impl RepairPass {
         if begun.is_at_end
             && self.after.take().is_some()
             && !std::mem::take(&mut self.has_progress)
-            && replicas.iter().all(|replica| replica.disk.value_repairs.running().next().is_none())
+            && replicas.iter().all(|replica| replica.value_repairs.running().next().is_none())
         {
             *self = Self { paused_until: now + PASS_PAUSE, ..Self::default() };
         }

@@ -18,11 +18,17 @@ use star_core::{
     message::ResponseBody,
     object::is_internal,
     replication::retransmit::retransmit_timeout,
-    store::{Availability, Object, Store, Summary, ValueFault},
+    store::{Availability, Object, Store, Summary, ValueFault, prelude::*},
     time::Time,
 };
 
-use crate::{cold_keys::fetch_key, context::Facts, message::Body};
+use crate::{
+    cold_keys::fetch_key,
+    context::{Context, Facts, Io},
+    membership::Membership,
+    message::Body,
+    order::Order,
+};
 
 /// How long reads get the error of a failed repair, before the other servers are asked again.
 const FAILURE_KEPT: Duration = Duration::from_secs(2);
@@ -58,7 +64,7 @@ struct Repair {
 }
 
 /// What a repair needs next.
-pub(super) enum Next {
+pub(crate) enum Next {
     /// Send this request.
     Ask(ServerId, Body),
     /// No server is left to ask, so the reads that wait must try again.
@@ -77,7 +83,7 @@ impl ValueRepairs {
     }
 
     /// Starts the repair of a damaged value, unless that version has one.
-    pub(super) fn start<S>(
+    fn start<S>(
         &mut self,
         facts: &Facts<'_, S>,
         cluster: &ClusterState,
@@ -107,18 +113,13 @@ impl ValueRepairs {
     }
 
     /// Turns to the next server, because the last one has no copy or has timed out.
-    pub(super) fn next_source(&mut self, now: Time, key: &Key) -> Option<Next> {
+    pub(crate) fn next_source(&mut self, now: Time, key: &Key) -> Option<Next> {
         self.running.get_mut(key)?.sources.pop_front();
         self.ask(now, key)
     }
 
     /// Returns the error for the readers of a value, once no copy can be found.
-    pub(super) fn refusal(
-        &mut self,
-        facts: &Facts<'_, impl Store>,
-        cluster: &ClusterState,
-        key: &Key,
-    ) -> Option<ResponseBody> {
+    fn refusal(&mut self, facts: &Facts<'_, impl Store>, cluster: &ClusterState, key: &Key) -> Option<ResponseBody> {
         let repair = self.failed.get_mut(key)?;
         let unanswered = cluster.names(repair.unanswered.iter().copied());
         let (code, reason) = if repair.lacks_space {
@@ -144,13 +145,7 @@ impl ValueRepairs {
     }
 
     /// Returns the reply to another server's request, and its tail. Without one, the request waits for the disk, or times out.
-    pub(super) fn answer(
-        &mut self,
-        store: &impl Store,
-        from: ServerId,
-        key: Key,
-        version: Version,
-    ) -> Option<(Body, Bytes)> {
+    fn answer(&mut self, store: &impl Store, from: ServerId, key: Key, version: Version) -> Option<(Body, Bytes)> {
         let availability = fetch_key(store, &key, false);
         let is_pending = availability == Availability::Pending;
         let tail = match store.value_fault(&key) {
@@ -171,18 +166,18 @@ impl ValueRepairs {
     }
 
     /// Removes and returns the requests of other servers that have waited for these keys.
-    pub(super) fn take_requests(&mut self, keys: &Set<Key>) -> Vec<(ServerId, Key, Version)> {
+    fn take_requests(&mut self, keys: &Set<Key>) -> Vec<(ServerId, Key, Version)> {
         self.requests.extract_if(.., |(_, key, _)| keys.contains(key)).collect()
     }
 
     /// Ends the repair of a value that the store has accepted. Returns how long the reply has taken, if it was awaited.
-    pub(super) fn finish(&mut self, now: Time, key: &Key) -> Option<Duration> {
+    pub(crate) fn finish(&mut self, now: Time, key: &Key) -> Option<Duration> {
         self.failed.remove(key);
         self.running.remove(key).map(|repair| now.since(repair.at))
     }
 
     /// Records a reply without a copy that the store accepts. Returns whether it was awaited, so that the next server is due.
-    pub(super) fn on_useless_reply(
+    pub(crate) fn on_useless_reply(
         &mut self,
         store: &impl Store,
         view: &View,
@@ -208,7 +203,7 @@ impl ValueRepairs {
     }
 
     /// Records the servers that have not replied in time, and returns the keys that they were asked for.
-    pub(super) fn expire_requests(&mut self, now: Time, repair_after: Duration) -> Vec<Key> {
+    pub(crate) fn expire_requests(&mut self, now: Time, repair_after: Duration) -> Vec<Key> {
         let mut late = Vec::new();
         for (key, repair) in &mut self.running {
             let is_late = now.since(repair.at) >= retransmit_timeout(repair_after, 3, repair.value_bytes);
@@ -221,7 +216,7 @@ impl ValueRepairs {
     }
 
     /// Forgets old failures. Returns the keys whose reads no longer wait for a search.
-    pub(super) fn expire_failures(&mut self, now: Time, store: &impl Store) -> Set<Key> {
+    pub(crate) fn expire_failures(&mut self, now: Time, store: &impl Store) -> Set<Key> {
         self.failed.retain(|_, repair| repair.awaits_search || now.since(repair.at) < FAILURE_KEPT);
         let mut searched = Set::default();
         for (key, repair) in self.failed.iter_mut().filter(|(_, repair)| repair.awaits_search) {
@@ -229,5 +224,44 @@ impl ValueRepairs {
             searched.extend((!repair.awaits_search).then(|| key.clone()));
         }
         searched
+    }
+
+    /// Starts the repair of a damaged value, if none is running. Returns the error for its readers once no copy can be found.
+    pub(crate) fn repair(
+        &mut self,
+        cx: &mut Context<'_, impl Io>,
+        view: &Membership,
+        order: &Order,
+        key: &Key,
+    ) -> Option<ResponseBody> {
+        let summary = cx.store.summary(key)?;
+        let facts = cx.facts(view.star, view, order.committed());
+        // A server has no list of peers until it has registered.
+        let cluster = facts.shared.cluster.as_deref()?;
+        let Some(Next::Ask(to, request)) = self.start(&facts, cluster, key, summary) else {
+            return self.refusal(&facts, cluster, key);
+        };
+        view.send(cx, to, request);
+        None
+    }
+
+    pub(crate) fn on_ask_value(
+        &mut self,
+        cx: &mut Context<'_, impl Io>,
+        view: &Membership,
+        from: ServerId,
+        key: Key,
+        version: Version,
+    ) {
+        if let Some((reply, value)) = self.answer(cx.store, from, key, version) {
+            view.send_with_tail(cx, from, reply, value);
+        }
+    }
+
+    /// Answers the requests of other servers for values that have been read from disk.
+    pub(crate) fn answer_requests(&mut self, cx: &mut Context<'_, impl Io>, view: &Membership, keys: &Set<Key>) {
+        for (from, key, version) in self.take_requests(keys) {
+            self.on_ask_value(cx, view, from, key, version);
+        }
     }
 }

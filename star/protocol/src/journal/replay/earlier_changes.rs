@@ -49,13 +49,13 @@ impl EarlierChanges {
         let forgotten = Seq(start + self.changes.forgotten().0);
         let committed = replica.order.committed();
         // An unfinished copy may have objects that are newer than its committed seq.
-        if forgotten >= committed || replica.copy.recent.forgotten() > committed {
+        if forgotten >= committed || replica.recent.forgotten() > committed {
             return;
         }
-        replica.copy.recent = RecentChanges::after(forgotten);
+        replica.recent = RecentChanges::after(forgotten);
         let changes = self.changes.after_seq(Seq(0)).map(|(number, key)| (Seq(start + number.0), key));
         for (seq, key) in changes.take_while(|(seq, _)| *seq <= committed) {
-            replica.copy.recent.push(seq, &key, retention);
+            replica.recent.push(seq, &key, retention);
         }
     }
 }

@@ -43,7 +43,7 @@ fn after_a_repeated_part(bug: Option<CatchUpBug>) -> Server {
     c.turn(vec![view(2, 2, [&[0, 1], &[], &[2]]), whole_scan(70, objects, values)]);
     assert_eq!((c.value("a"), c.value("big")), (Some(&b"first"[..]), None));
     c.turn(vec![whole_scan(71, vec![entry("a", 1, 0), entry("k", 7, 0)], Vec::new())]);
-    assert_eq!(c.node.replicas()[0].copy.learner.objects_scanned(), None, "the scan has ended");
+    assert_eq!(c.node.replicas()[0].learner.objects_scanned(), None, "the scan has ended");
     c
 }
 

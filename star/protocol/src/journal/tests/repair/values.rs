@@ -59,7 +59,7 @@ fn a_repair_does_not_fail_before_the_server_knows_the_others() {
     let mut c = with_three_writes(None).0.restart(2, None);
     c.node.store_mut().damage_value(&Key::new("k1"));
     c.turn(vec![Input::Tick]);
-    assert!(c.node.replicas()[0].disk.value_repairs.failed().is_empty());
+    assert!(c.node.replicas()[0].value_repairs.failed().is_empty());
 }
 
 #[test]

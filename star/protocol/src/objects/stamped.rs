@@ -1,0 +1,109 @@
+//! Reads a shard as it is after all stamped writes, for the rules about chunks and deadlines.
+//!
+//! Two rules keep every object's chunks:
+//!
+//! 1. The leader accepts an object only if all its chunks exist.
+//! 2. It accepts the delete of a chunk only if no object and no hold references the chunk's run.
+//!
+//! Both count the writes that are stamped and not committed. Neither needs a clock.
+
+use std::collections::BTreeSet;
+
+use star_core::{
+    ids::StarId,
+    key::Key,
+    object::{ChunkRanges, RunId, Trailer, is_internal},
+    replication::dirty_keys::DirtyKeys,
+    store::prelude::*,
+};
+
+use super::{ObjectBug, trailer_of};
+use crate::{
+    context::{Context, Io},
+    message::{Operation, WriteHead},
+    order::Order,
+    uncommitted_writes::{Buffered, UncommittedWrites},
+};
+
+/// A shard's committed objects, with the uncommitted writes on top of them.
+#[derive(Clone, Copy)]
+pub(crate) struct Stamped<'a> {
+    pub(crate) star: StarId,
+    pub(crate) order: &'a Order,
+    pub(crate) buffer: &'a UncommittedWrites,
+    pub(crate) dirty: &'a DirtyKeys,
+}
+
+impl Stamped<'_> {
+    /// Returns the last stamped write that changes a key, unless it is committed.
+    fn latest_write(&self, key: &Key) -> Option<&Buffered> {
+        self.buffer.get(&self.order.get(self.dirty.get(key)?.last)?.write)
+    }
+
+    /// Rule 1: returns whether all chunks that a write references exist, with the sizes that it expects, and its fence too.
+    #[cold]
+    pub(crate) fn has_chunks(&self, cx: &Context<'_, impl Io>, head: &WriteHead) -> bool {
+        if is_internal(head.key.as_str()) || cx.config.has_bug(ObjectBug::ChunksNotChecked) {
+            return true;
+        }
+        let Some(trailer) = self.buffer.get(&head.id).and_then(|write| trailer_of(cx.store, write)) else {
+            return false;
+        };
+        let has_ended =
+            |fence: RunId| self.latest_value_bytes(cx, &fence.hold_key(self.star, cx.config.stars)).is_none();
+        if trailer.fence().is_some_and(has_ended) && !cx.config.has_bug(ObjectBug::FenceIgnored) {
+            return false;
+        }
+        ChunkRanges::new(trailer.runs(), 0..trailer.size()).all(|part| {
+            let key = part.run.chunk_key(part.index, self.star, cx.config.stars);
+            self.latest_value_bytes(cx, &key) == Some(part.chunk_bytes)
+        })
+    }
+
+    /// Returns the length that a key's value has after all stamped writes.
+    fn latest_value_bytes(&self, cx: &Context<'_, impl Io>, key: &Key) -> Option<usize> {
+        match self.latest_write(key).map(|write| &write.head) {
+            Some(head) if head.operation != Operation::Delete => Some(head.value_bytes as usize),
+            Some(_) if !cx.config.has_bug(ObjectBug::UncommittedDeleteIgnored) => None,
+            _ => cx.store.header_of(key).map(|header| header.value_bytes),
+        }
+    }
+
+    /// Rule 2: returns whether a key is a chunk that must stay.
+    #[inline]
+    pub(crate) fn is_referenced_chunk(&self, cx: &Context<'_, impl Io>, key: &Key) -> bool {
+        RunId::of_chunk(key.as_str()).is_some_and(|run| {
+            !cx.config.has_bug(ObjectBug::ReferencesNotRechecked)
+                && (cx.store.catalog(self.star).is_referenced(run) || self.uncommitted_references(cx).contains(&run))
+        })
+    }
+
+    /// Returns the runs that stamped, uncommitted writes reference.
+    pub(crate) fn uncommitted_references(&self, cx: &Context<'_, impl Io>) -> BTreeSet<RunId> {
+        if cx.config.has_bug(ObjectBug::UncommittedReferenceIgnored) {
+            return BTreeSet::new();
+        }
+        let trailers =
+            self.buffer.values().filter(|write| write.seq.is_some()).filter_map(|write| trailer_of(cx.store, write));
+        trailers.flat_map(Trailer::runs).map(|run| run.id).collect()
+    }
+
+    /// Returns whether the object that a key has after all stamped writes is due at `now_ms`.
+    pub(crate) fn is_due(&self, cx: &Context<'_, impl Io>, key: &Key, now_ms: u64) -> bool {
+        let trailer = match self.latest_write(key) {
+            Some(_) if cx.config.has_bug(ObjectBug::UncommittedDeadlineIgnored) => None,
+            Some(write) => trailer_of(cx.store, write),
+            None if cx.store.catalog(self.star).has_deadlines() => cx.store.header_of(key).and_then(|one| one.trailer),
+            None => None,
+        };
+        trailer.and_then(Trailer::expires_ms).is_some_and(|deadline| deadline <= now_ms)
+    }
+
+    /// Returns whether an object is due by this server's clock or the cluster's, so that a read must ask the leader.
+    pub(crate) fn seems_due(&self, cx: &Context<'_, impl Io>, key: &Key) -> bool {
+        let clock = &cx.shared.wall_clock;
+        self.is_due(cx, key, u64::MAX)
+            && self.is_due(cx, key, clock.own_ms(cx.now).max(clock.time(cx.now, cx.config).now_ms))
+            && !cx.config.has_bug(ObjectBug::DueObjectServed)
+    }
+}
