@@ -32,7 +32,7 @@ use self::{
         cache::{Lookup, Unreadable},
         eviction::Balance,
     },
-    journaling::{COPIED_PER_WRITTEN, JournalState, Journaling},
+    journaling::{COPIED_PER_WRITTEN, JournalState},
     stub::{fill_stub, is_evictable, location_of, object_header, read_of},
     tiering::{
         Tiering,
@@ -51,9 +51,7 @@ use crate::{
     checksum,
     index::{Index, Slot},
     layout::SYSTEM_PAGE_BYTES,
-    table::{
-        Table, chunks::Footprint, growth::AHEAD_BYTES, is_cataloged, is_dirty, keys::keys_in_order, moving::make_room,
-    },
+    table::{Table, chunks::Footprint, growth::AHEAD_BYTES, is_cataloged, is_dirty, keys_in_order, moving::make_room},
 };
 
 /// The most keys that compaction or a verification visits in one turn.
@@ -214,7 +212,7 @@ impl Eviction {
     /// Implements [`star_core::store::Space::reserve_ahead`] for a sparse file.
     #[inline]
     pub(crate) fn grow_ahead(&mut self, table: &mut Table, now: Time) -> bool {
-        if table.growth.as_ref().is_some_and(|growth| now >= growth.next_review) {
+        if table.is_review_due(now) {
             self.review_growth(table, now);
         }
         table.grow_ahead(&mut self.values.copies, now)
@@ -232,9 +230,7 @@ impl Eviction {
             // Pages of small blocks are partly empty.
             self.values.key_bytes + self.values.key_bytes / 4 + HEADROOM_BYTES
         };
-        if let Some(growth) = &mut table.growth {
-            growth.review(now, resident_bytes, &mut table.allocator, &mut table.marks);
-        }
+        table.review_growth(now, resident_bytes);
     }
 
     // Accounts for objects that come and go, and references values in the log.
@@ -717,9 +713,8 @@ impl Eviction {
     /// Returns whether the disk is nearly full, or close to that. Space is then reclaimed as early as possible.
     pub(crate) fn is_disk_low(&self) -> bool {
         self.journal
-            .running
-            .as_ref()
-            .is_some_and(|journaling| journaling.engine.is_low(self.values.copies.least_free_bytes(), LOW_MARGIN_BYTES))
+            .engine()
+            .is_some_and(|engine| engine.is_low(self.values.copies.least_free_bytes(), LOW_MARGIN_BYTES))
     }
 
     /// Notices a disk that another program has filled, and tells the journal how much ballast its snapshots need.
@@ -740,7 +735,7 @@ impl Eviction {
         let unused = self.values.compaction.unused_files(now, &mut self.values.copies);
         let unreferenced = self.journal.unreferenced_value_files(unused, in_snapshot);
         self.values.copies.remove_files(unreferenced);
-        let Some(Journaling { engine, .. }) = &self.journal.running else { return };
+        let Some(engine) = self.journal.engine() else { return };
         // The snapshots that end a round also write the values that have no disk copy yet.
         let snapshot_bytes = self.values.snapshot_bytes_estimate(table) + self.values.unstored_bytes();
         let conditions = Conditions {
@@ -1332,7 +1327,7 @@ impl Eviction {
                 self.cold.review_reclaim(now, self.is_disk_low());
             }
         }
-        let engine = &self.journal.running.as_ref()?.engine;
+        let engine = self.journal.engine()?;
         engine.set_memory_short(self.awaits_flush(table));
         if self.cold.has_flush_in_flight() || !engine.accepts_snapshot() || !self.journal.recovers_from_journal() {
             return None;

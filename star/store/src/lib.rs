@@ -31,17 +31,11 @@ mod machine;
 mod mapping;
 mod memory;
 mod migrate;
-#[cfg(feature = "writer")]
-mod new_file;
 #[cfg_attr(not(feature = "writer"), allow(dead_code, reason = "readers only read progress records"))]
 mod notes;
 #[cfg(feature = "writer")]
 mod notices;
 mod pins;
-#[cfg(feature = "writer")]
-mod process_limits;
-#[cfg(feature = "writer")]
-mod read_stats;
 mod reader;
 #[cfg(feature = "writer")]
 mod recover;
@@ -68,8 +62,6 @@ pub use layout::{CLUSTER_BYTES_MAX, Options, STARS_MAX};
 pub use memory::SHORT_BYTES;
 #[cfg(feature = "writer")]
 pub use notices::Changes;
-#[cfg(feature = "writer")]
-pub use read_stats::ReadStats;
 pub use reader::{
     AHEAD, Answer, Batch, Candidate, Chunk, Described, Draft, Evicted, EvictedChunks, Listing, PinnedData, Place,
     Reader, Reason, Ref, let_go,
@@ -80,4 +72,4 @@ pub use rooms::{Claim, ROOM_BYTES_MIN, ROOM_LOCKS, Room, RoomError};
 #[cfg(feature = "writer")]
 pub use table::{Pinned, Sealed};
 #[cfg(feature = "writer")]
-pub use writer::MappedStore;
+pub use writer::{MappedStore, ReadStats};

@@ -5,15 +5,17 @@
 
 pub(crate) mod chunks;
 pub(crate) mod growth;
-pub(crate) mod keys;
 pub(crate) mod moving;
+pub(crate) mod new_file;
 pub(crate) mod opening;
 pub(crate) mod previous_store;
+mod process_limits;
 mod release;
 mod resize;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    ops::Bound,
     path::PathBuf,
     sync::{
         Arc,
@@ -34,7 +36,6 @@ use xxhash_rust::xxh3::xxh3_64;
 use self::{
     chunks::{Footprint, mapped_chunk_at},
     growth::{AHEAD_BYTES, AHEAD_ENTRIES, Growth},
-    keys::heap_bytes,
     release::Release,
 };
 use crate::{
@@ -63,6 +64,9 @@ const FETCHED_BYTES: usize = 256;
 /// How much of an expected object is asked for: its head, its key and a short value.
 const EXPECTED_BYTES: usize = 128;
 
+/// A key's slot in a B-tree whose nodes are two thirds full. Shorter keys fit into it.
+const SLOT_BYTES: u64 = 40;
+
 /// The objects in a mapped file. Dropping it ends the readers' lease.
 pub(crate) struct Table {
     /// Shared with what is being sent from it.
@@ -73,7 +77,7 @@ pub(crate) struct Table {
     /// Room for marks, which no object takes away.
     pub(crate) marks: Allocator,
     /// Set if the file is sparse.
-    pub(crate) growth: Option<Growth>,
+    growth: Option<Growth>,
     /// The keys that have an object in the file, by star, in order.
     pub(crate) keys: Vec<BTreeSet<CompactString>>,
     /// An estimate of the memory that `keys` takes.
@@ -861,6 +865,11 @@ impl Table {
         self.arriving.places().map(|place| self.block_of(Place(place)).shape.value_bytes() as u64).sum()
     }
 
+    /// Returns the bytes of the large values that are placed, and of the open rooms.
+    pub(crate) fn placed_bytes(&self) -> u64 {
+        self.arriving_bytes() + self.rooms.bytes().0
+    }
+
     /// Returns the free bytes whose memory is reserved.
     pub(crate) fn reserved_free_bytes(&self) -> u64 {
         self.allocator.usable_bytes() - self.allocator.used_bytes()
@@ -903,6 +912,19 @@ impl Table {
         self.rebuild.is_some() && self.allocator.grow_to_fit(bytes, Need::Essential)
     }
 
+    /// Returns whether it is time for [`Self::review_growth`].
+    #[inline]
+    pub(crate) fn is_review_due(&self, now: Time) -> bool {
+        self.growth.as_ref().is_some_and(|growth| now >= growth.next_review)
+    }
+
+    /// Measures the machine again. `resident_bytes` is the space that the objects need that cannot be evicted.
+    pub(crate) fn review_growth(&mut self, now: Time, resident_bytes: u64) {
+        if let Some(growth) = &mut self.growth {
+            growth.review(now, resident_bytes, &mut self.allocator, &mut self.marks);
+        }
+    }
+
     /// Does the periodic work of a sparse file, and reserves memory ahead. Returns whether the index has entries ahead.
     pub(crate) fn grow_ahead(&mut self, tracker: &mut impl BlockTracker, now: Time) -> bool {
         if let Some(growth) = self.growth.as_mut().filter(|growth| growth.release.is_due(now)) {
@@ -932,4 +954,23 @@ pub(crate) fn is_dirty(slot: Slot, block: Block) -> bool {
 #[inline]
 pub(crate) fn is_cataloged(key: &Key, block: Block) -> bool {
     block.told_encoding() == StoredEncoding::Extended || is_internal(key.as_str())
+}
+
+fn heap_bytes(key: &str) -> u64 {
+    SLOT_BYTES + if key.len() > size_of::<CompactString>() { key.len().next_multiple_of(16) as u64 } else { 0 }
+}
+
+/// The keys that have an object in the file, by star.
+pub(crate) type SortedKeys = [BTreeSet<CompactString>];
+
+/// Iterates over the keys of a star that begin with `prefix`, and sort after `after`.
+pub(crate) fn keys_in_order<'s, 'p>(
+    keys: &'s SortedKeys,
+    star: StarId,
+    prefix: &'p str,
+    after: Option<&str>,
+) -> impl Iterator<Item = &'s str> + use<'s, 'p> {
+    let start = after.filter(|after| *after >= prefix).map_or(Bound::Included(prefix), Bound::Excluded);
+    let keys = keys.get(usize::from(star.0)).map(|keys| keys.range::<str, _>((start, Bound::Unbounded)));
+    keys.unwrap_or_default().map(CompactString::as_str).take_while(move |key| key.starts_with(prefix))
 }

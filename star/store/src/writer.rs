@@ -16,6 +16,7 @@ use std::{
 };
 
 use compact_str::CompactString;
+use parking_lot::Mutex;
 use star_core::{
     Clock, Key, StarId, Time, Version,
     ids::Seq,
@@ -55,15 +56,13 @@ use crate::{
     mapping::page_bytes,
     notes::{Applying, Notes},
     notices::Changes,
-    read_stats::ReadStats,
     recover::Recovered,
     rooms::{ROOMS_PART, RoomError},
     sparse::allocated_bytes,
     table::{
         Pinned, Rebuild, Sealed, Table,
         growth::{AHEAD_BYTES, geometry_for},
-        is_dirty,
-        keys::keys_in_order,
+        is_dirty, keys_in_order,
         opening::{self, is_out_of_space},
         previous_store::wait_for_release,
     },
@@ -106,6 +105,31 @@ pub struct MappedStore {
     reads: Arc<ReadStats>,
     /// Ends last, because its lock keeps other writers away.
     table: Table,
+}
+
+/// Counters that the reader threads update, and that the store reports in the server's status.
+#[derive(Debug, Default)]
+pub struct ReadStats {
+    usage: Mutex<Option<ReadersUsage>>,
+    answered: AtomicU64,
+}
+
+impl ReadStats {
+    /// Records that reader threads are running, and their configuration.
+    pub fn set_usage(&self, usage: ReadersUsage) {
+        *self.usage.lock() = Some(usage);
+    }
+
+    /// Adds to the number of answered reads.
+    #[inline]
+    pub fn add_answered(&self, answered: u64) {
+        self.answered.fetch_add(answered, Relaxed);
+    }
+
+    fn usage(&self) -> Option<ReadersUsage> {
+        let usage = *self.usage.lock();
+        usage.map(|usage| ReadersUsage { reads: self.answered.load(Relaxed), ..usage })
+    }
 }
 
 struct Gauges {
@@ -375,16 +399,13 @@ impl MappedStore {
 
     /// Waits until all records so far are on disk. Returns false after the timeout, or if the journal has failed.
     pub fn wait_for_journal(&self, timeout: Duration) -> bool {
-        self.eviction
-            .journal
-            .running
-            .as_ref()
-            .is_none_or(|journaling| journaling.engine.wait_for(journaling.last_turn, timeout))
+        let running = self.eviction.journal.running.as_ref();
+        running.is_none_or(|journaling| journaling.engine.wait_for(journaling.last_turn, timeout))
     }
 
     /// Returns whether the journal has everything in this store, so that the store can be rebuilt from it.
     pub fn is_in_journal(&self) -> bool {
-        self.eviction.journal.running.as_ref().is_some_and(|journaling| !journaling.engine.is_incomplete())
+        self.eviction.journal.engine().is_some_and(|engine| !engine.is_incomplete())
     }
 
     // Applies writes.
@@ -615,16 +636,14 @@ impl MappedStore {
 
     #[cold]
     fn narrowly_leaves_free(&self, bytes: u64) -> bool {
-        let in_flight =
-            if self.eviction.can_evict() { self.table.arriving_bytes() + self.table.rooms.bytes().0 } else { 0 };
+        let in_flight = if self.eviction.can_evict() { self.table.placed_bytes() } else { 0 };
         self.free_bytes() + in_flight >= bytes + self.table.allocator.stranded_bytes()
     }
 
     /// Returns whether a store with few objects has a sufficient reserve: no copy of an old version is larger than all of them.
     #[cold]
     fn leaves_enough_for_few_objects(&self) -> bool {
-        let object_bytes =
-            self.table.allocator.used_bytes().saturating_sub(self.table.arriving_bytes() + self.table.rooms.bytes().0);
+        let object_bytes = self.table.allocator.used_bytes().saturating_sub(self.table.placed_bytes());
         !self.eviction.values.has_evicted()
             && self.leaves_free(object_bytes + self.table.memory_reserve() / RECORDS_DIVISOR)
     }
@@ -708,8 +727,8 @@ impl MappedStore {
             resident_bytes: self.table.memory_reserve(),
             keys: reserve_entries(entries),
         };
-        if let Some(journaling) = self.eviction.journal.running.as_ref().filter(|_| is_disk) {
-            let (free_bytes, reserved_bytes) = journaling.engine.free_and_reserved_bytes();
+        if let Some(engine) = self.eviction.journal.engine().filter(|_| is_disk) {
+            let (free_bytes, reserved_bytes) = engine.free_and_reserved_bytes();
             // The reserve grows by a star's first snapshot.
             let snapshot_bytes = copies.iter().map(|copy| copy.size.resident_bytes).max().unwrap_or(0);
             if self.eviction.cold.is_enabled {
@@ -970,11 +989,8 @@ impl store::Journal for MappedStore {
     }
 
     fn synced_journal(&self) -> u64 {
-        self.eviction
-            .journal
-            .running
-            .as_ref()
-            .map_or(0, |journaling| if journaling.is_idle { u64::MAX } else { journaling.engine.ackable_turn() })
+        let running = self.eviction.journal.running.as_ref();
+        running.map_or(0, |journaling| if journaling.is_idle { u64::MAX } else { journaling.engine.ackable_turn() })
     }
 
     fn settle_journal(&mut self) {
@@ -982,7 +998,7 @@ impl store::Journal for MappedStore {
     }
 
     fn journal_usage(&self) -> Option<JournalUsage> {
-        let mut usage = self.eviction.journal.running.as_ref()?.engine.usage();
+        let mut usage = self.eviction.journal.engine()?.usage();
         usage.damaged_values = self.eviction.values.faults.damaged_count();
         usage.damaged_files += self.eviction.cold.damaged_stars().count() as u64
             + self.snapshots.outdated_snapshots(&self.table, &self.eviction);
@@ -992,7 +1008,7 @@ impl store::Journal for MappedStore {
     }
 
     fn storage(&self) -> Option<StorageStatus> {
-        let mut storage = self.eviction.journal.running.as_ref()?.engine.storage();
+        let mut storage = self.eviction.journal.engine()?.storage();
         storage.key_index = self.eviction.key_index_status(&self.table);
         storage.is_memory_full = !self.eviction.cold.is_enabled && self.is_close_to_reserve();
         self.eviction.values.faults.describe(&mut storage.disks);
@@ -1136,8 +1152,8 @@ impl Space for MappedStore {
 
     #[inline]
     fn has_disk_room_for(&self, value_bytes: usize) -> bool {
-        if let Some(journaling) = self.eviction.journal.running.as_ref().filter(|_| value_bytes >= MEASURED_BYTES_MIN) {
-            journaling.engine.measure_space();
+        if let Some(engine) = self.eviction.journal.engine().filter(|_| value_bytes >= MEASURED_BYTES_MIN) {
+            engine.measure_space();
         }
         self.has_disk_room()
     }
@@ -1159,10 +1175,7 @@ impl Space for MappedStore {
 
 impl Repair for MappedStore {
     fn summary(&self, key: &Key) -> Option<Summary> {
-        let resident = self
-            .table
-            .find(key)
-            .and_then(|(_, slot, block)| self.eviction.values.summary_of(&self.table, key, slot, block));
+        let resident = self.eviction.values.summary_of(&self.table, key);
         resident.or_else(|| self.eviction.cold.cold_record(key).map(Record::summary))
     }
 
@@ -1190,9 +1203,7 @@ impl Repair for MappedStore {
         trailer: &[u8],
     ) -> Result<(), NoSpace> {
         self.eviction.load_now(&mut self.table, key);
-        if self.table.find(key).is_some_and(|(_, slot, block)| {
-            self.eviction.values.summary_of(&self.table, key, slot, block) == Some(summary)
-        }) {
+        if self.eviction.values.summary_of(&self.table, key) == Some(summary) {
             // This store has the same object, and its copy may be the last intact one.
             return Ok(());
         }

@@ -61,7 +61,7 @@ mod soak {
         // These tests mostly wait for the disk.
         for some in bugs.chunks(6) {
             std::thread::scope(|scope| {
-                some.iter().for_each(|(bug, test)| drop(scope.spawn(|| assert_found(bug, test))))
+                some.iter().for_each(|(bug, test)| drop(scope.spawn(|| assert_found(bug, test))));
             });
         }
     }

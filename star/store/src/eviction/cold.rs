@@ -41,10 +41,7 @@ use super::{
 };
 use crate::{
     block::Block,
-    table::{
-        Table,
-        keys::{SortedKeys, keys_in_order},
-    },
+    table::{SortedKeys, Table, keys_in_order},
 };
 
 /// Cold keys return to memory if all keys then take less than this [load](Occupancy::load).

@@ -18,15 +18,16 @@ pub(crate) struct JournalState {
 }
 
 impl JournalState {
+    /// Returns the engine of the running journal, also if that is idle.
+    #[inline]
+    pub(crate) fn engine(&self) -> Option<&Engine> {
+        self.running.as_ref().map(|journaling| &journaling.engine)
+    }
+
     /// Returns the running journal, unless it is idle.
     #[inline]
     pub(crate) fn in_use(&self) -> Option<&Journaling> {
         self.running.as_ref().filter(|journaling| !journaling.is_idle)
-    }
-
-    #[inline]
-    fn in_use_mut(&mut self) -> Option<&mut Journaling> {
-        self.running.as_mut().filter(|journaling| !journaling.is_idle)
     }
 
     /// Returns since when the journal's disk has been degraded.
@@ -47,13 +48,13 @@ impl JournalState {
     }
 
     pub(crate) fn usable_disk_bytes(&self) -> u64 {
-        self.running.as_ref().map_or(u64::MAX, |journaling| journaling.engine.usable_bytes())
+        self.engine().map_or(u64::MAX, Engine::usable_bytes)
     }
 
     /// Hands the records of a turn to the log.
     #[inline]
     pub(crate) fn write_records(&mut self, number: u64, records: &mut Vec<u8>, count: usize) {
-        if let Some(journaling) = self.in_use_mut() {
+        if let Some(journaling) = self.running.as_mut().filter(|journaling| !journaling.is_idle) {
             journaling.owed_bytes = journaling.owed_bytes.saturating_add(records.len() as u64 * COPIED_PER_WRITTEN);
             journaling.last_turn = number;
             let last_value = journaling.logged.iter().map(|(_, spot)| *spot).max();

@@ -1,4 +1,6 @@
 //! Reads and writes stubs, the blocks that hold the disk location of an evicted value, and describes the values that can get one.
+//!
+//! The write-ahead log only references the longest values. Each is written once, and a replay turns its reference into a stub.
 
 use star_core::{
     Key, Version,

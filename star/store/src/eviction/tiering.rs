@@ -338,8 +338,7 @@ impl Tiering {
 
     /// Estimates the bytes of the objects that have no copy in the value log.
     pub(super) fn unstored_object_bytes(&self, table: &Table) -> u64 {
-        let placed_bytes = table.arriving_bytes() + table.rooms.bytes().0;
-        table.allocator.used_bytes().saturating_sub(self.copies.stored_bytes() + placed_bytes)
+        table.allocator.used_bytes().saturating_sub(self.copies.stored_bytes() + table.placed_bytes())
     }
 
     /// Estimates the disk space that all objects need.
@@ -587,7 +586,9 @@ impl Tiering {
         self.fetch_cache.get(key, version).expect("a value is used only after it was fetched: see `missing_bytes`")
     }
 
-    pub(crate) fn summary_of(&self, table: &Table, key: &Key, slot: Slot, block: Block) -> Option<Summary> {
+    /// Returns the summary of an object in the table.
+    pub(crate) fn summary_of(&self, table: &Table, key: &Key) -> Option<Summary> {
+        let (_, slot, block) = table.find(key)?;
         if block.is_evicted() {
             let Stored { value_bytes, digest, .. } = location_of(table, block);
             return Some(Summary { version: block.version(&table.memory), value_bytes: value_bytes as usize, digest });

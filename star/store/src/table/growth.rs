@@ -13,7 +13,7 @@ use std::{
 use star_core::Time;
 use tracing::info;
 
-use super::{Table, release::Release};
+use super::{Table, new_file::directory_of, process_limits::capacity_bytes_max, release::Release};
 use crate::{
     alloc::Allocator,
     error::OpenError,
@@ -21,8 +21,6 @@ use crate::{
     index::{self, Buckets, Index},
     layout::{Geometry, Options, PAGE_BYTES, WORD},
     machine::{Machine, Need},
-    new_file::directory_of,
-    process_limits::capacity_bytes_max,
     sparse::{Region, Share, SparseFile, allocated_bytes},
 };
 
@@ -43,9 +41,9 @@ const REVIEW_EVERY: Duration = Duration::from_secs(1);
 
 /// The state of a store whose file is sparse.
 #[derive(Debug)]
-pub(crate) struct Growth {
+pub(super) struct Growth {
     file: SparseFile,
-    pub(crate) next_review: Time,
+    pub(super) next_review: Time,
     pub(super) release: Release,
     /// Whether the index could not grow since the last review.
     is_index_stuck: bool,
@@ -148,8 +146,8 @@ impl Growth {
         has_grown
     }
 
-    /// Measures the machine again. `resident_bytes` is the space that the objects need that cannot be evicted.
-    pub(crate) fn review(&mut self, now: Time, resident_bytes: u64, allocator: &mut Allocator, marks: &mut Allocator) {
+    /// Implements [`Table::review_growth`].
+    pub(super) fn review(&mut self, now: Time, resident_bytes: u64, allocator: &mut Allocator, marks: &mut Allocator) {
         self.resident_bytes.store(resident_bytes, Relaxed);
         self.next_review = now + REVIEW_EVERY;
         self.is_index_stuck = false;

@@ -8,6 +8,8 @@ use super::{
     growth::{
         AREA_BYTES_MIN, Growth, explain_shortage, first_buckets, geometry_for, geometry_instead_of, reserve_tables,
     },
+    new_file::{self, Place},
+    process_limits::{check_file_length, explain_mapping_error},
     resize::resized,
 };
 use crate::{
@@ -20,10 +22,8 @@ use crate::{
     machine::Need,
     memory::Memory,
     migrate,
-    new_file::{self, Place},
     notes::Notes,
     pins::{self, Limbo},
-    process_limits::{check_file_length, explain_mapping_error},
     recover::{Parts, Recovered, adopt_pinned, recover},
     room::{disable_copy_on_write, reserve, warn_of_copy_on_write},
     rooms::Rooms,

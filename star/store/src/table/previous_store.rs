@@ -5,8 +5,8 @@ use std::{collections::BTreeSet, fs, io, path::Path, thread, time::Duration};
 use star_core::Clock;
 use tracing::info;
 
-use super::opening::is_out_of_space;
-use crate::{error::OpenError, new_file::directory_of};
+use super::{new_file::directory_of, opening::is_out_of_space};
+use crate::error::OpenError;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 

@@ -18,9 +18,8 @@ use crate::{
     file::failed,
     layout::Options,
     machine::{Machine, Need},
-    new_file::directory_of,
     sparse::allocated_bytes,
-    table::{growth::geometry_for, previous_store::wait_for_release},
+    table::{growth::geometry_for, new_file::directory_of, previous_store::wait_for_release},
 };
 
 /// The most replays in one start.

@@ -17,7 +17,7 @@ use crate::{
         stub::{is_evictable, location_of},
         tiering::Tiering,
     },
-    table::{Table, keys::keys_in_order},
+    table::{Table, keys_in_order},
 };
 
 /// The largest copy budget of one turn.

@@ -8,7 +8,7 @@ use star_core::{Key, StarId};
 use star_journal::{Stored, VALUE_BYTES_MIN};
 
 use super::walk::{Reach, Step, Walk};
-use crate::{eviction::cold::ColdKeys, table::keys::SortedKeys};
+use crate::{eviction::cold::ColdKeys, table::SortedKeys};
 
 /// The most words of [`CorruptRecords`]. They take about 8 MiB, and cover up to 16 GiB of files.
 const WORDS_MAX: usize = 256 << 10;

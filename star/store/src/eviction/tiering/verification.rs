@@ -9,7 +9,7 @@ use star_core::{StarId, Time};
 use star_journal::{IoPool, ValueRead};
 
 use super::walk::{Reach, Step, Walk};
-use crate::{eviction::cold::ColdKeys, table::keys::SortedKeys};
+use crate::{eviction::cold::ColdKeys, table::SortedKeys};
 
 /// The most checks that wait for the I/O thread, including those of the scrubber.
 const IN_FLIGHT_MAX: usize = 64;

@@ -11,7 +11,7 @@ use star_journal::{Interval, KeyRange, Record};
 
 use crate::{
     eviction::cold::ColdKeys,
-    table::keys::{SortedKeys, keys_in_order},
+    table::{SortedKeys, keys_in_order},
 };
 
 /// The number of cold keys that are read at a time.
