@@ -4,27 +4,22 @@
 
 mod checked_file;
 mod object;
-mod outcome;
-mod records;
 mod repository_run;
 mod restorer;
 mod scheduler;
 mod sharing;
-mod source;
 
 use std::time::Duration;
 
-use star_core::planted::is_planted;
-use star_s3::restore::{Role, classify, is_selected};
-
-pub use self::repository_run::RunSource;
-pub use self::{
-    checked_file::CheckedFile,
-    outcome::{Outcome, Status, Totals},
-    restorer::Restorer,
-    source::{Source, Value},
+use bytes::Bytes;
+use star_core::{Version, object::CHUNK_BYTES, planted::is_planted};
+use star_s3::{
+    S3Error,
+    restore::{Role, classify, is_selected},
 };
-use crate::cluster_state;
+
+pub use self::{checked_file::CheckedFile, repository_run::RunSource, restorer::Restorer};
+use crate::{Error, cluster_state, file::FileValue};
 
 /// The settings of a restore.
 #[derive(Clone, Debug)]
@@ -90,4 +85,191 @@ impl Options {
 /// A planted bug: version records are written like objects.
 fn replaces_history() -> bool {
     is_planted("restore-replaces-history")
+}
+
+/// The objects to restore.
+pub trait Source {
+    /// Calls [`Restorer::add`] for each object that the restorer [wants](Restorer::wants), in the order of keys.
+    ///
+    /// A restore calls this several times, and wants other objects each time.
+    fn supply(&mut self, restorer: &mut Restorer<'_>) -> impl Future<Output = Result<(), Error>>;
+}
+
+/// The value of an object to restore. It may be read several times.
+pub trait Value {
+    /// Returns at least one byte from `offset` on, unless the value ends there.
+    fn read_at(&self, offset: u64) -> Result<Bytes, Error>;
+
+    /// Like [`Self::read_at`], for a source that must not block the runtime while it waits.
+    fn fetch_at(&self, offset: u64) -> impl Future<Output = Result<Bytes, Error>>
+    where
+        Self: Sized,
+    {
+        std::future::ready(self.read_at(offset))
+    }
+
+    /// Returns all bytes of a value of this size.
+    fn read_all(&self, size: u64) -> Result<Bytes, Error> {
+        let first = self.read_at(0)?;
+        if first.len() as u64 == size {
+            return Ok(first);
+        }
+        let mut all = Vec::with_capacity(size as usize);
+        all.extend_from_slice(&first);
+        while (all.len() as u64) < size {
+            let piece = self.read_at(all.len() as u64)?;
+            if piece.is_empty() {
+                return Err(Error::UnreadableValue);
+            }
+            all.extend_from_slice(&piece);
+        }
+        Ok(all.into())
+    }
+}
+
+/// Like [`Value::read_all`], but a large value comes from [`Value::fetch_at`].
+async fn fetch_all(value: &impl Value, size: u64) -> Result<Bytes, Error> {
+    if size <= CHUNK_BYTES as u64 / 8 {
+        return value.read_all(size);
+    }
+    let mut all = Vec::new();
+    while (all.len() as u64) < size {
+        let piece = value.fetch_at(all.len() as u64).await?;
+        if piece.len() as u64 == size {
+            return Ok(piece);
+        }
+        if piece.is_empty() {
+            return Err(Error::UnreadableValue);
+        }
+        all.reserve_exact(size as usize - all.len());
+        all.extend_from_slice(&piece);
+    }
+    Ok(all.into())
+}
+
+impl Value for Bytes {
+    fn read_at(&self, offset: u64) -> Result<Bytes, Error> {
+        Ok(self.slice(offset as usize..))
+    }
+}
+
+impl Value for FileValue<'_> {
+    fn read_at(&self, offset: u64) -> Result<Bytes, Error> {
+        FileValue::read_at(self, offset)
+    }
+}
+
+/// What a restore did with one object, bucket or version. In a dry run, what it would do.
+#[derive(Debug)]
+pub struct Outcome {
+    /// The key. [`describe`](crate::describe) names it for people.
+    pub key: String,
+    /// The id of an S3 version of that key.
+    pub version_id: Option<String>,
+    /// What happened.
+    pub status: Status,
+}
+
+impl Outcome {
+    fn new(key: String, status: Status) -> Self {
+        Self { key, version_id: None, status }
+    }
+}
+
+/// The kinds of [`Outcome`].
+#[derive(Debug)]
+pub enum Status {
+    /// It was missing or damaged, or had a lower version.
+    Restored,
+    /// It took the place of a different object.
+    Replaced,
+    /// The cluster has it already.
+    Unchanged,
+    /// Its expiry time has passed.
+    Expired,
+    /// The key holds a different object, which stays.
+    Conflict {
+        /// The version of that object.
+        version: Version,
+        /// Whether its value is unreadable.
+        is_damaged: bool,
+        /// Whether [`Options::overwrite`] would replace it.
+        is_replaceable: bool,
+    },
+    /// The key's versions are merged, but the current one is not the backup's.
+    /// [`Options::make_current`] would change that. The outcome has the id of the current one.
+    NotCurrent {
+        /// Whether the key has no object in the cluster.
+        is_deleted: bool,
+        /// Whether the key has no object in the backup.
+        is_deleted_in_backup: bool,
+    },
+    /// A copy of the backup's current version was added to the key.
+    MadeCurrent {
+        /// Whether that is a delete marker.
+        is_deleted: bool,
+    },
+    /// A bucket keeps these settings, because those of the backup would widen access, lift a limit or expire objects.
+    SettingsWithheld(Vec<&'static str>),
+    /// Neither the source nor the cluster has the content of this version.
+    ContentMissing,
+    /// A backup without flaws lacks the content of this version, as it does if the version is deleted during the run.
+    DeletedDuringBackup,
+    /// It could not be merged with the cluster's S3 records.
+    NotMerged(S3Error),
+    /// The source lacks a bucket's settings. Its versions need versioning, so that was enabled. The totals do not count this.
+    SettingsAssumed {
+        /// Whether the bucket has object lock too. Versions with a retention or a legal hold need that.
+        has_object_lock: bool,
+    },
+}
+
+/// The number of outcomes of each kind.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Totals {
+    /// Restored or replaced.
+    pub restored: u64,
+    /// Already in the cluster.
+    pub unchanged: u64,
+    /// Skipped, because their keys hold different objects.
+    pub conflicts: u64,
+    /// The conflicts that [`Options::overwrite`] would resolve.
+    pub replaceable: u64,
+    /// Keys whose current version is not the backup's. Their versions are also counted by their own outcomes.
+    pub not_current: u64,
+    /// Keys that may have another current version, and that were too many to check in one restore. They have no outcome.
+    pub unchecked: u64,
+    /// Buckets that keep some settings without [`Options::all_settings`].
+    pub withheld: u64,
+    /// Skipped, because their expiry time has passed.
+    pub expired: u64,
+    /// Versions that were skipped, because they were deleted during the backup.
+    pub deleted: u64,
+    /// Versions without content, and what could not be merged.
+    pub failed: u64,
+}
+
+impl Totals {
+    /// Returns the number of all outcomes.
+    pub fn all(&self) -> u64 {
+        let skipped = self.conflicts + self.not_current + self.withheld + self.expired + self.deleted;
+        self.restored + self.unchanged + skipped + self.failed
+    }
+
+    fn count(&mut self, status: &Status) {
+        match status {
+            Status::Restored | Status::Replaced | Status::MadeCurrent { .. } => self.restored += 1,
+            Status::NotCurrent { .. } => self.not_current += 1,
+            Status::SettingsWithheld(_) => self.withheld += 1,
+            Status::Unchanged => self.unchanged += 1,
+            Status::Expired => self.expired += 1,
+            Status::DeletedDuringBackup => self.deleted += 1,
+            Status::Conflict { is_replaceable, .. } => {
+                self.conflicts += 1;
+                self.replaceable += u64::from(*is_replaceable);
+            }
+            Status::ContentMissing | Status::NotMerged(_) => self.failed += 1,
+            Status::SettingsAssumed { .. } => {}
+        }
+    }
 }

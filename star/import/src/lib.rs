@@ -6,7 +6,6 @@
 mod acl;
 mod bucket;
 mod download;
-mod error;
 pub mod iam;
 mod job;
 mod report;
@@ -24,10 +23,9 @@ use star_client::StarClient;
 use star_s3::{embedded::Service, import::Target};
 use tokio::sync::Semaphore;
 
-use self::{bucket::BucketImport, error::Failure};
+use self::{bucket::BucketImport, report::Failure};
 pub use self::{
-    error::Error,
-    report::{Event, Problem, ProblemKind, Summary},
+    report::{Error, Event, Problem, ProblemKind, Summary},
     settings::Setting,
     source::{Credentials, Source, SourceError, SourceOptions},
 };

@@ -1,8 +1,11 @@
-//! What a run reports.
+//! What a run reports, and why it ends early or cannot copy one thing.
 
 use std::fmt;
 
 use serde::Serialize;
+use star_s3::import::TargetError;
+
+use crate::SourceError;
 
 /// The totals of a run. In a dry run they count what would happen.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
@@ -111,5 +114,58 @@ impl fmt::Display for Problem<'_> {
         self.version_id.filter(|id| *id != "null").map_or(Ok(()), |id| write!(f, " (version {id})"))?;
         self.setting.map_or(Ok(()), |name| write!(f, " ({name})"))?;
         write!(f, ": {}", self.message)
+    }
+}
+
+/// Why a run has ended early. Another run continues it.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// The source cannot be reached, or refuses the key.
+    #[error(transparent)]
+    Source(#[from] SourceError),
+    /// The cluster is full, or does not serve.
+    #[error("Star accepts no writes: {0}")]
+    Target(TargetError),
+}
+
+/// Why one version, setting or bucket was not copied.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Failure {
+    #[error(transparent)]
+    Source(#[from] SourceError),
+    #[error(transparent)]
+    Target(#[from] TargetError),
+    #[error("Star refuses it: {0}")]
+    Refused(String),
+    #[error("{0}")]
+    Conflict(String),
+    #[error("{0}. It was not stored")]
+    Mismatch(String),
+    #[error("it changed at the source during the run. Import again")]
+    Changed,
+    #[error("the source lists it, but answers that it does not exist. Repair or delete it there")]
+    Unreadable,
+    #[error("the source serves another version than those that it has listed. Import again, or check the key there")]
+    NoCurrent,
+}
+
+impl Failure {
+    /// Returns the kind and the text of its problem, or the error that ends the run.
+    pub(crate) fn into_problem(self) -> Result<(ProblemKind, String), Error> {
+        let text = self.to_string();
+        let kind = match self {
+            Self::Source(error) if error.is_fatal() => return Err(error.into()),
+            Self::Target(error @ TargetError::Unavailable(_)) => return Err(Error::Target(error)),
+            Self::Target(TargetError::Conflict(_)) | Self::Conflict(_) => ProblemKind::Conflict,
+            Self::Refused(_) => ProblemKind::Unsupported,
+            Self::Changed | Self::NoCurrent => ProblemKind::Changed,
+            _ => ProblemKind::Failed,
+        };
+        Ok((kind, text))
+    }
+
+    /// Returns whether the source has deleted the version since it was listed.
+    pub(crate) fn is_vanished(&self) -> bool {
+        matches!(self, Self::Source(error) if error.is_missing_version())
     }
 }

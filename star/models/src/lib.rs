@@ -7,7 +7,6 @@ pub mod decoders;
 mod error;
 mod follow;
 mod infer;
-mod load;
 mod npy;
 mod onnx;
 mod pbtxt;
@@ -17,12 +16,13 @@ mod store;
 mod tensor;
 mod triton;
 
-pub use error::ModelError;
-pub use follow::{Change, Follower};
-pub use infer::Input;
-pub use load::LoadRequest;
-pub use record::{File, Model, Record};
-pub use source::Source;
-pub use store::{Models, Pushed, Stored};
-pub use tensor::{Datatype, Tensor};
-pub use triton::Triton;
+pub use self::{
+    error::ModelError,
+    follow::{Change, Follower},
+    infer::Input,
+    record::{File, Model, Record},
+    source::Source,
+    store::{LoadRequest, Models, Pushed, Stored},
+    tensor::{Datatype, Tensor},
+    triton::Triton,
+};

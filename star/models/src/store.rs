@@ -12,13 +12,15 @@
 
 use std::io::Read;
 
+use base64::{Engine, engine::general_purpose::STANDARD};
 use bytes::Bytes;
+use serde_json::{Value, json};
 use star_client::{CasOutcome, ClientError, ErrorCode, StarClient, WriteOptions};
 use star_core::{Version, message::Condition, session::random_number};
 use xxhash_rust::xxh3::{Xxh3, xxh3_128};
 
 use crate::{
-    LoadRequest, ModelError, Source, load,
+    ModelError, Source,
     record::{File, Model, RECORDS, Record, check_name, part_key, parts_of, push_of, record_key},
     source::Content,
 };
@@ -318,7 +320,7 @@ impl Models {
     pub async fn load_request(&self, name: &str) -> Result<LoadRequest, ModelError> {
         loop {
             let pushed = self.find(name).await?;
-            match load::body(self, &pushed).await {
+            match load_body(self, &pushed).await {
                 Ok(body) => return Ok(LoadRequest { pushed, body: body.into() }),
                 // Its parts go away when a new model is in place: read that one.
                 Err(ModelError::Damaged { .. }) if self.find(name).await?.model.push != pushed.model.push => {}
@@ -326,4 +328,50 @@ impl Models {
             }
         }
     }
+}
+
+/// The parameters of the configuration that say what is loaded. Triton does not reload changed files while the configuration
+/// stays as it is, so they make it another one.
+const VERSION: &str = "star_version";
+pub(crate) const PUSH: &str = "star_push";
+/// The parameter that tells a model where the store is. Its Python file may read arrays there.
+const SERVERS: &str = "star_servers";
+
+/// What makes a Triton load a model. The files go inside it, so Triton needs no directory with models. Cheap to clone, for several of them.
+#[derive(Clone, Debug)]
+pub struct LoadRequest {
+    /// The model.
+    pub pushed: Pushed,
+    pub(crate) body: Bytes,
+}
+
+impl LoadRequest {
+    /// The request's body, in JSON.
+    pub fn body(&self) -> &Bytes {
+        &self.body
+    }
+}
+
+pub(crate) async fn load_body(models: &Models, pushed: &Pushed) -> Result<String, ModelError> {
+    let mut config = pushed.model.config.clone();
+    let parameters = config.entry("parameters").or_insert_with(|| json!({}));
+    if let Some(parameters) = parameters.as_object_mut() {
+        parameters.insert(VERSION.to_owned(), json!({"string_value": pushed.version.to_string()}));
+        parameters.insert(PUSH.to_owned(), json!({"string_value": pushed.model.push}));
+        // A model may name others itself.
+        let servers = || json!({"string_value": models.client.addresses().join(",")});
+        parameters.entry(SERVERS).or_insert_with(servers);
+    }
+    let mut body = String::new();
+    body += "{\"parameters\":{\"config\":";
+    body += &json!(Value::Object(config).to_string()).to_string();
+    for (number, file) in pushed.model.files.iter().enumerate() {
+        body += ",";
+        body += &json!(format!("file:{}", file.path)).to_string();
+        body += ":\"";
+        STANDARD.encode_string(models.read(pushed, number).await?, &mut body);
+        body += "\"";
+    }
+    body += "}}";
+    Ok(body)
 }

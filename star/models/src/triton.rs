@@ -10,7 +10,7 @@ use tokio::sync::oneshot;
 use crate::{
     LoadRequest, ModelError,
     infer::{Input, Wanted, all, key_input, outputs, request, tensor, wanted},
-    load::PUSH,
+    store::PUSH,
     tensor::Tensor,
 };
 

@@ -3,9 +3,7 @@
 //! A request only appends its line to a bounded buffer. One thread writes that in batches, so no request waits for the output.
 
 pub(crate) mod audit;
-mod connection;
 mod entry;
-mod line;
 mod output;
 mod record;
 
@@ -15,7 +13,7 @@ use parking_lot::{Condvar, Mutex};
 use tracing::warn;
 
 use self::output::Output;
-pub(crate) use self::{connection::Unsent, record::Record};
+pub(crate) use self::record::{Record, Unsent};
 
 /// A buffer of this size takes no further line.
 const BUFFER_BYTES_MAX: usize = 4 << 20;
@@ -138,7 +136,7 @@ impl Queue {
 
             // They were dropped after the lines of this batch had filled the buffer.
             if unreported_lines > 0 {
-                batch.extend(line::of_dropped(unreported_lines));
+                batch.extend(entry::dropped_line(unreported_lines));
             }
             if !self.write_with_retries(&mut output, &batch) {
                 return;

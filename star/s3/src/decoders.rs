@@ -117,7 +117,7 @@ pub fn forwarded(input: &[u8]) -> bool {
     let client_ip = |peer: IpAddr, appended: Option<&str>| {
         let head = hyper::Request::get("/").extension(PeerAddress(peer));
         let head = text.lines().skip(1).chain(appended).fold(head, |head, line| head.header("x-forwarded-for", line));
-        head.body(()).ok().map(|head| crate::http::forwarded::client_ip(&head.into_parts().0, &[network]))
+        head.body(()).ok().map(|head| crate::http::request::client_ip(&head.into_parts().0, &[network]))
     };
     let Some(named) = client_ip(proxy, None) else { return false };
     assert_eq!(named.map(|address| address.to_canonical()), named);

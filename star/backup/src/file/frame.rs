@@ -7,7 +7,7 @@ use star_core::{
 };
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::{ObjectHeader, input::Window};
+use super::{ObjectHeader, Window};
 use crate::Error;
 
 const HEADER_BYTES: usize = 29;

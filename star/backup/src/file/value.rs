@@ -6,8 +6,8 @@ use bytes::{Buf, Bytes};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{
+    NamedInput,
     frame::{CHECKSUM_BYTES, Place},
-    input::NamedInput,
 };
 use crate::Error;
 

@@ -1,29 +1,31 @@
 //! One run: copies what has changed in a cluster, and writes a manifest of everything.
 
-mod cluster;
 mod copier;
 mod known;
-mod session;
 mod values;
 
 use std::{
-    sync::{Arc, atomic::AtomicBool},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
     time::Duration,
 };
 
 use bytes::Bytes;
-use star_client::{ClientError, StarClient};
-use star_core::{Clock, planted::is_planted};
+use star_client::{ClientError, ErrorCode, Failure, StarClient};
+use star_core::{Clock, ClusterState, Time, planted::is_planted};
 use tokio::runtime::Handle;
 
-use self::{cluster::Cluster, copier::Copier, known::Known, session::Session};
+use self::{copier::Copier, known::Known};
 use super::{
     Repository, RepositoryError, Result, RunId,
     error::unless_removed,
-    format::{Header, RunRecord, StarHistory, Totals},
+    format::{Content, Digest, Header, Note, RunRecord, StarHistory, Totals},
     key_files::replace_lost_key_files,
-    manifest_writer::ManifestWriter,
+    manifest::ManifestWriter,
     names::RunFile,
+    pack::PackWriter,
     packs::{Inventory, Packs},
     runs::{END_FILES, Listing, current_process},
 };
@@ -236,4 +238,202 @@ fn finish(repository: &Repository, id: RunId, record: &RunRecord) -> Result<()> 
     check()?;
     repository.write_run_file(id, END_FILES[1], record)?;
     check()
+}
+
+/// A checkpoint also shows a prune that the run is alive.
+const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(60);
+/// Bounds the memory of the notes.
+const NOTES_WEIGHT_MAX: usize = 8 << 20;
+
+struct Session<'a> {
+    repository: &'a Repository,
+    id: RunId,
+    options: &'a BackupOptions,
+    writer: PackWriter,
+    /// Without the bytes of packs.
+    totals: Totals,
+    on_event: &'a mut dyn FnMut(BackupEvent<'_>),
+    /// What was stored since the last checkpoint.
+    notes: Vec<Note>,
+    notes_weight: usize,
+    checkpoints: u32,
+    last_checkpoint: Time,
+    read_bytes_at_checkpoint: u64,
+}
+
+impl<'a> Session<'a> {
+    fn new(
+        repository: &'a Repository,
+        id: RunId,
+        options: &'a BackupOptions,
+        on_event: &'a mut dyn FnMut(BackupEvent<'_>),
+    ) -> Self {
+        Self {
+            repository,
+            id,
+            options,
+            writer: PackWriter::new(repository.clone(), id),
+            totals: Totals::default(),
+            on_event,
+            notes: Vec::new(),
+            notes_weight: 0,
+            checkpoints: 0,
+            last_checkpoint: Clock.now(),
+            read_bytes_at_checkpoint: 0,
+        }
+    }
+
+    fn totals(&self) -> Totals {
+        Totals { sent_bytes: self.totals.sent_bytes + self.writer.sent_bytes, ..self.totals }
+    }
+
+    fn report(&mut self, event: BackupEvent<'_>) {
+        (self.on_event)(event);
+    }
+
+    fn add_gap(&mut self, gaps: &mut Vec<String>, reason: String) {
+        self.report(BackupEvent::Flaw(&Flaw::Gap(reason.clone())));
+        gaps.push(reason);
+    }
+
+    fn note(&mut self, note: Note) {
+        self.notes_weight += 512;
+        if let Note::Entry(entry) = &note
+            && let Content::Saved { info, .. } = &entry.content
+        {
+            self.notes_weight += entry.key.len() + 2 * info.attributes.bytes();
+        }
+        self.notes.push(note);
+    }
+
+    /// Reports progress, and writes a checkpoint if one is due. Fails if the run must stop.
+    fn tick(&mut self) -> Result<()> {
+        self.report(BackupEvent::Progress(self.totals()));
+        if self.options.stop.load(Relaxed) {
+            return Err(RepositoryError::Interrupted);
+        }
+        if self.totals.read_bytes - self.read_bytes_at_checkpoint >= self.options.checkpoint_bytes
+            || self.notes_weight >= NOTES_WEIGHT_MAX
+            || Clock.now().since(self.last_checkpoint) >= CHECKPOINT_INTERVAL
+        {
+            self.checkpoint()?;
+        }
+        Ok(())
+    }
+
+    /// Ends the run without a record, so that the next one resumes it, and a prune need not wait for it.
+    fn abandon(mut self) -> Result<()> {
+        let saved = if self.notes.is_empty() { Ok(()) } else { self.checkpoint() };
+        self.repository.cancel(self.id).and(saved)
+    }
+
+    fn checkpoint(&mut self) -> Result<()> {
+        if self.writer.flush_values()? {
+            self.checkpoints += 1;
+            let notes = std::mem::take(&mut self.notes);
+            self.totals.sent_bytes +=
+                self.repository.write_run_file(self.id, RunFile::Checkpoint(self.checkpoints), &notes)?;
+        }
+        self.notes_weight = 0;
+        self.last_checkpoint = Clock.now();
+        self.read_bytes_at_checkpoint = self.totals.read_bytes;
+        Ok(())
+    }
+
+    fn digest(&self, bytes: &[u8]) -> Digest {
+        self.repository.cipher.digest(bytes)
+    }
+}
+
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// A clock that is this close to the cluster's time is more exact than a server's response.
+const SKEW_MS_MAX: u64 = 2000;
+
+struct Cluster {
+    client: StarClient,
+    runtime: Handle,
+    stall_max: Duration,
+}
+
+/// The time of the first of some consecutive failures.
+#[derive(Default)]
+struct Stall(Option<Time>);
+
+impl Cluster {
+    fn new(client: &StarClient, runtime: &Handle, stall_max: Duration) -> Self {
+        Self { client: client.clone(), runtime: runtime.clone(), stall_max }
+    }
+
+    fn call<T>(&self, call: impl Future<Output = T>) -> T {
+        self.runtime.block_on(call)
+    }
+
+    /// Fails if waiting cannot make the keys listable, before the repository changes.
+    fn check_access(&self, prefix: &str) -> Result<()> {
+        match self.call(self.client.list(prefix, None, 1)) {
+            Err(error) if !error.retry() => Err(error.into()),
+            _ => Ok(()),
+        }
+    }
+
+    /// Waits before another attempt. Returns the error if it is not transient, or has lasted too long.
+    fn wait(&self, error: ClientError, stall: &mut Stall, session: &mut Session<'_>) -> Result<()> {
+        self.pause(error, stall, &mut |event| session.report(event))?;
+        session.tick()
+    }
+
+    fn pause(&self, error: ClientError, stall: &mut Stall, on_event: &mut dyn FnMut(BackupEvent<'_>)) -> Result<()> {
+        let is_first = stall.0.is_none();
+        if !error.retry() || Clock.now().since(*stall.0.get_or_insert(Clock.now())) >= self.stall_max {
+            return Err(error.into());
+        }
+        if is_first {
+            on_event(BackupEvent::Waiting(&error));
+        }
+        self.call(tokio::time::sleep(RETRY_INTERVAL));
+        Ok(())
+    }
+
+    /// Repeats a call while it fails transiently.
+    fn retry<T>(&self, session: &mut Session<'_>, mut call: impl AsyncFnMut() -> Result<T, ClientError>) -> Result<T> {
+        let mut stall = Stall::default();
+        loop {
+            match self.call(call()) {
+                Ok(result) => return Ok(result),
+                Err(error) => self.wait(error, &mut stall, session)?,
+            }
+        }
+    }
+
+    fn state(&self, session: &mut Session<'_>) -> Result<ClusterState> {
+        self.retry(session, async || self.read_state().await)
+    }
+
+    /// Returns the cluster's state and the time of a new run. That is this machine's, unless the cluster's time refutes it.
+    fn first_state(
+        &self,
+        options: &BackupOptions,
+        on_event: &mut dyn FnMut(BackupEvent<'_>),
+    ) -> Result<(ClusterState, u64)> {
+        let read = async || {
+            let state = self.read_state().await?;
+            let time = self.client.time().await?;
+            let own_ms = Clock.unix_ms();
+            let bounded_ms = own_ms.max(time.reached_ms).min(time.now_ms);
+            Ok((state, if own_ms.abs_diff(bounded_ms) <= SKEW_MS_MAX { own_ms } else { bounded_ms }))
+        };
+        let mut stall = Stall::default();
+        while !options.stop.load(Relaxed) {
+            match self.call(read()) {
+                Ok(found) => return Ok(found),
+                Err(error) => self.pause(error, &mut stall, on_event)?,
+            }
+        }
+        Err(RepositoryError::Interrupted)
+    }
+
+    async fn read_state(&self) -> Result<ClusterState, ClientError> {
+        let state = cluster_state::current(&self.client, Duration::from_secs(2)).await;
+        state.map_err(|error| ClientError::Refused(Failure::new(ErrorCode::NotServing, error.to_string())))
+    }
 }

@@ -1,8 +1,21 @@
-//! Reads a run's manifest: its keys in ascending order, in segments.
+//! Reads and writes a run's manifest: its keys in ascending order, in segments.
+//!
+//! A manifest is written beside that of an earlier run, whose segments it shares or patches.
 
-use star_core::object::is_system;
+use std::{
+    collections::{BTreeSet, VecDeque},
+    mem,
+};
 
-use super::format::{Content, Entry, List, Patch, decode};
+use star_client::ClientError;
+use star_core::{object::is_system, planted::is_planted};
+
+use super::{
+    Result,
+    format::{Blob, Content, Entry, List, PackId, Patch, Segment, decode, encode},
+    pack::PackWriter,
+    packs::Packs,
+};
 
 /// Returns what a manifest is sorted by. A backup reads all objects before the records that describe them.
 pub(super) fn rank(key: &str) -> (bool, &str) {
@@ -67,6 +80,141 @@ impl Entries {
         patch.extend(base.map(|removed| (removed.key.clone(), None)));
         let is_own = patch == self.patch;
         (patch, is_own)
+    }
+}
+
+/// The usual [`weight`] of a segment. One is split at twice that, and joins the next below an eighth.
+const SEGMENT_WEIGHT: usize = 512 << 10;
+/// A patch is written in every run until it exceeds this part of its base.
+const PATCH_DIVISOR: usize = 4;
+
+/// Estimates the encoded size of an entry.
+fn weight(key: &str, content: Option<&Content>) -> usize {
+    let rest = match content {
+        Some(content @ Content::Saved { info, .. }) => info.attributes.bytes() + 32 * content.blobs().count(),
+        Some(Content::Omitted(reason)) => reason.len(),
+        None => 0,
+    };
+    32 + key.len() + rest
+}
+
+fn entry_weight(entry: &Entry) -> usize {
+    weight(&entry.key, Some(&entry.content))
+}
+
+#[derive(Default)]
+pub(super) struct ManifestWriter {
+    /// The earlier run's segments after the current one.
+    ahead: VecDeque<Segment>,
+    has_begun: bool,
+    /// The earlier segment in whose range the next keys lie, and whether all its copies are intact.
+    current: Option<(Segment, Entries, bool)>,
+    pending: Vec<Entry>,
+    pending_weight: usize,
+    segments: Vec<Segment>,
+    packs: BTreeSet<PackId>,
+}
+
+impl ManifestWriter {
+    pub(super) fn new(earlier: Vec<Segment>) -> Self {
+        Self { ahead: earlier.into(), ..Self::default() }
+    }
+
+    /// Returns whether a key lies in the range of the current earlier segment.
+    pub(super) fn is_in_range(&self, key: &str) -> bool {
+        self.ahead.front().is_none_or(|next| self.has_begun && rank(key) < rank(&next.first))
+    }
+
+    /// Moves to the earlier segment in whose range `key` lies. Keys must ascend.
+    pub(super) fn seek(
+        &mut self,
+        key: &str,
+        packs: &Packs,
+        writer: &mut PackWriter,
+        is_usable: impl Fn(&Blob) -> bool,
+    ) -> Result<()> {
+        let mut next = None;
+        while !self.is_in_range(key) {
+            next = self.ahead.pop_front();
+            self.has_begun = true;
+        }
+        let Some(segment) = next else { return Ok(()) };
+        self.end_range(writer, SEGMENT_WEIGHT / 8)?;
+        if let Some(entries) = segment.read(packs)? {
+            let is_intact = segment.blobs().all(is_usable);
+            self.current = Some((segment, entries, is_intact));
+        }
+        Ok(())
+    }
+
+    /// Returns what the earlier run has for a key that is in range.
+    pub(super) fn earlier(&self, key: &str) -> Option<&Content> {
+        self.current.as_ref()?.1.get(key)
+    }
+
+    pub(super) fn add(&mut self, entry: Entry, writer: &mut PackWriter) -> Result<()> {
+        let last = self.pending.last().map(|last| &last.key).or(self.segments.last().map(|segment| &segment.last));
+        if last.is_some_and(|last| rank(last) >= rank(&entry.key)) {
+            return Err(ClientError::Unexpected(format!("a listing in which {:?} is out of order", entry.key)).into());
+        }
+        self.packs.extend(entry.content.blobs().map(|blob| blob.pack));
+        self.pending_weight += entry_weight(&entry);
+        self.pending.push(entry);
+        if self.pending_weight >= 2 * SEGMENT_WEIGHT {
+            let mut taken = 0;
+            let count = self.pending.iter().position(|entry| {
+                taken += entry_weight(entry);
+                taken >= SEGMENT_WEIGHT
+            });
+            let rest = self.pending.split_off(count.map_or(self.pending.len(), |at| at + 1));
+            let first = mem::replace(&mut self.pending, rest);
+            self.pending_weight -= taken;
+            self.push(&first, writer.add_manifest(&encode(&first))?, None);
+        }
+        Ok(())
+    }
+
+    /// Returns the segments, and all packs that they and their entries need.
+    pub(super) fn finish(mut self, writer: &mut PackWriter) -> Result<(Vec<Segment>, BTreeSet<PackId>)> {
+        self.end_range(writer, 1)?;
+        Ok((self.segments, self.packs))
+    }
+
+    /// Makes a segment of the pending entries. If they need a new base, and weigh less than `weight_min`, they wait for more.
+    fn end_range(&mut self, writer: &mut PackWriter, weight_min: usize) -> Result<()> {
+        let current = self.current.take().filter(|(_, _, is_intact)| *is_intact && !self.pending.is_empty());
+        let mut blobs = None;
+        if let Some((segment, entries, _)) = current {
+            let (patch, is_own) = entries.patch_to(&self.pending);
+            let patch_weight: usize = patch.iter().map(|(key, content)| weight(key, content.as_ref())).sum();
+            if is_own || is_planted("manifest-keeps-old-patch") {
+                blobs = Some((segment.base, segment.patch));
+            } else if patch_weight * PATCH_DIVISOR <= entries.base.iter().map(entry_weight).sum() {
+                blobs = Some((segment.base, Some(writer.add_manifest(&encode(&patch))?)));
+            }
+        }
+        let (base, patch) = match blobs {
+            Some(blobs) => blobs,
+            None if self.pending_weight < weight_min => return Ok(()),
+            None => (writer.add_manifest(&encode(&self.pending))?, None),
+        };
+        let entries = mem::take(&mut self.pending);
+        self.pending_weight = 0;
+        self.push(&entries, base, patch);
+        Ok(())
+    }
+
+    fn push(&mut self, entries: &[Entry], base: [Blob; 2], patch: Option<[Blob; 2]>) {
+        let has_chunks = entries.iter().flat_map(|entry| entry.content.extents()).any(|extent| extent.chunks.is_some());
+        let segment = Segment {
+            first: entries[0].key.clone(),
+            last: entries[entries.len() - 1].key.clone(),
+            base,
+            patch,
+            has_chunks,
+        };
+        self.packs.extend(segment.blobs().map(|blob| blob.pack));
+        self.segments.push(segment);
     }
 }
 

@@ -14,10 +14,10 @@ use super::{
     Repository, RepositoryError, Result,
     cipher::PLAIN_BYTES_MAX,
     format::{Blob, Digest, PackId},
-    live_blobs::BlobSet,
     names::{DAMAGE, PACKS, PackName, damaged_pack},
     pack::{Table, TableCopy},
     parallel::{self, REQUESTS_IN_FLIGHT},
+    prune::BlobSet,
     storage::FileInfo,
 };
 

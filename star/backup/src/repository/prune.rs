@@ -1,18 +1,25 @@
 //! Removes runs, and then the blobs that no run needs. `DESIGN/repository.md` has the reasons for the order of the steps.
+//!
+//! It finds the blobs that runs need with one bit of memory for each. It deletes the packs that no run needs, and rewrites those of which
+//! runs need only a part.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
-use star_core::{Clock, planted::is_planted};
+use bytes::Bytes;
+use star_core::{Clock, collections::Set, planted::is_planted};
 
 use super::{
     Contents, Repository, RepositoryError, Result, Retention, Run, RunId, RunState,
-    format::{PackId, RunRecord},
+    error::unless_removed,
+    format::{Blob, Digest, PACK_BLOBS_MAX, PackId, RunRecord},
     key_files::KeyFiles,
-    live_blobs::LiveBlobs,
-    names::{DAMAGE, FINISHED, KEYS, PACKS, RUNS, RunFile},
-    packs::{Inventory, Packs},
+    names::{DAMAGE, FINISHED, KEYS, PACKS, PackName, RUNS, RunFile},
+    pack::PackBuilder,
+    packs::{Inventory, PackFile, Packs},
     parallel::{self, REQUESTS_IN_FLIGHT},
-    reclaim::Reclaimer,
     retention::Selection,
     runs::{ABANDONED_AFTER, END_FILES, Listing, RunFiles, find_named, is_running},
     storage::TEMPORARY_MARK,
@@ -277,4 +284,173 @@ fn is_long_unused(files: &RunFiles, listing: &Listing) -> bool {
 
 fn ignores_backups() -> bool {
     is_planted("prune-ignores-running-backups")
+}
+
+/// A pack is rewritten if that saves this part of it. So a repository is at most a quarter larger than necessary.
+const DEAD_SHARE_MIN: f64 = 0.2;
+/// Progress is reported after so many packs.
+const BATCH_PACKS: usize = 64;
+
+pub(super) struct Reclaimer<'a> {
+    pub(super) repository: &'a Repository,
+    pub(super) packs: &'a Packs,
+    pub(super) live: &'a LiveBlobs,
+    /// The runs whose packs stay whole.
+    pub(super) resumable: &'a BTreeSet<RunId>,
+    pub(super) is_dry_run: bool,
+}
+
+impl Reclaimer<'_> {
+    /// Returns the freed bytes. All deletes come before the first rewrite, which needs space.
+    pub(super) fn run(&self, inventory: &Inventory, on_progress: &mut dyn FnMut(u64, u64)) -> Result<u64> {
+        let packs = inventory.files.chunk_by(|one, next| one.name.id == next.name.id);
+        let is_whole =
+            |file: &PackFile| self.resumable.contains(&file.name.id.run) || self.live.whole.contains(&file.name.id);
+        let (used, unused): (Vec<_>, Vec<_>) = packs
+            .filter(|files| !is_whole(&files[0]))
+            .partition(|files| self.live.packs.contains_key(&files[0].name.id));
+        let total = (used.len() + unused.len()) as u64;
+        let mut done = 0;
+        let mut freed = 0;
+        for batch in unused.chunks(BATCH_PACKS) {
+            freed += parallel::map(batch, REQUESTS_IN_FLIGHT, |files| self.delete(files))?.iter().sum::<u64>();
+            done += batch.len() as u64;
+            on_progress(done, total);
+        }
+        for batch in used.chunks(BATCH_PACKS) {
+            let shares =
+                parallel::map(batch, REQUESTS_IN_FLIGHT, |files| unless_removed(self.dead_share(files[0].name)))?;
+            for (files, share) in batch.iter().zip(shares) {
+                freed += unless_removed(self.shrink(files, share.unwrap_or(0.0)))?.unwrap_or(0);
+                done += 1;
+                on_progress(done, total);
+            }
+        }
+        Ok(freed)
+    }
+
+    fn delete(&self, files: &[PackFile]) -> Result<u64> {
+        if !self.is_dry_run {
+            files.iter().try_for_each(|file| self.repository.storage.delete(&file.name.to_string()))?;
+        }
+        Ok(files.iter().map(|file| file.name.size).sum())
+    }
+
+    fn dead_share(&self, name: PackName) -> Result<f64> {
+        let live = &self.live.packs[&name.id];
+        if live.count >= name.blobs {
+            return Ok(0.0);
+        }
+        Ok(self.packs.read_table(name)?.map_or(0.0, |table| table.dead_share(|number| live.contains(number))))
+    }
+
+    /// Leaves one file of a pack. A file is deleted only in favour of a lesser one that was read, so concurrent prunes keep the least.
+    fn shrink(&self, files: &[PackFile], dead_share: f64) -> Result<u64> {
+        let newest = files[0].name;
+        let live = &self.live.packs[&newest.id];
+        if dead_share >= DEAD_SHARE_MIN {
+            if self.is_dry_run {
+                return Ok(self.delete(files)? - (newest.size as f64 * (1.0 - dead_share)) as u64);
+            }
+            let Some((name, bytes)) = self.without_dead_blobs(newest, live)? else { return Ok(0) };
+            self.repository.storage.put(&name.to_string(), bytes)?;
+            if !self.has_all(name, live)? {
+                return Err(RepositoryError::Lost(name.to_string()));
+            }
+            return Ok(self.delete(files)? - name.size);
+        }
+        if files.len() > 1 && (self.is_dry_run || self.has_all(newest, live)?) {
+            return self.delete(&files[1..]);
+        }
+        Ok(0)
+    }
+
+    fn has_all(&self, name: PackName, live: &BlobSet) -> Result<bool> {
+        let (found, is_intact) = self.packs.check(name, live)?;
+        if !is_intact {
+            self.packs.note_damage(name.id);
+        }
+        Ok(is_intact && found == *live)
+    }
+
+    /// Returns a smaller file with the live blobs; `None` if there is none, or if the old one is damaged.
+    fn without_dead_blobs(&self, name: PackName, live: &BlobSet) -> Result<Option<(PackName, Bytes)>> {
+        let cipher = &self.repository.cipher;
+        let mut builder = PackBuilder::new(name.id);
+        let mut found = BlobSet::default();
+        let is_intact = self.packs.scan(name, |first, mut blobs| {
+            for (number, bytes) in (first..).zip(&mut blobs) {
+                if !live.contains(number) {
+                    bytes.clear();
+                } else if !bytes.is_empty() {
+                    found.insert(number, cipher.digest(bytes));
+                }
+            }
+            builder.add_block(cipher, &blobs.concat(), blobs.iter().map(|bytes| bytes.len() as u32).collect());
+        })?;
+        if !is_intact {
+            self.packs.note_damage(name.id);
+        }
+        // A prune that keeps fewer runs may have removed blobs meanwhile.
+        Ok(Some(builder.finish(cipher)).filter(|(new, _)| is_intact && found == *live && new.size < name.size))
+    }
+}
+
+/// A set of the blobs of one pack.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct BlobSet {
+    bits: Vec<u64>,
+    pub(super) count: u32,
+    /// The sum of their digests, by which a whole pack can be compared with the manifests.
+    digest_sum: u128,
+}
+
+impl BlobSet {
+    pub(super) fn contains(&self, number: u32) -> bool {
+        self.bits.get(number as usize / 64).is_some_and(|word| word >> (number % 64) & 1 == 1)
+    }
+
+    pub(super) fn insert(&mut self, number: u32, digest: Digest) {
+        if number < PACK_BLOBS_MAX && !self.contains(number) {
+            let word = number as usize / 64;
+            self.bits.resize(self.bits.len().max(word + 1), 0);
+            self.bits[word] |= 1 << (number % 64);
+            self.count += 1;
+            self.digest_sum = self.digest_sum.wrapping_add(u128::from_le_bytes(digest));
+        }
+    }
+}
+
+#[derive(Default)]
+pub(super) struct LiveBlobs {
+    pub(super) packs: BTreeMap<PackId, BlobSet>,
+    /// The packs of runs with an unreadable segment, which may need any of their blobs.
+    pub(super) whole: BTreeSet<PackId>,
+    /// The segments that were read, by their base and patch. Runs share most of them.
+    segments: Set<(Blob, Option<Blob>)>,
+}
+
+impl LiveBlobs {
+    pub(super) fn add_run(&mut self, record: &RunRecord, packs: &Packs) -> Result<()> {
+        for segment in &record.segments {
+            let patch = segment.patch.filter(|_| !is_planted("prune-ignores-patches"));
+            let id = (segment.base[0], patch.map(|copies| copies[0]));
+            segment.blobs().for_each(|blob| self.add(blob));
+            if self.segments.contains(&id) {
+                continue;
+            }
+            match segment.read(packs)? {
+                Some(entries) => {
+                    entries.iter().flat_map(|(_, content)| content.blobs()).for_each(|blob| self.add(blob));
+                    self.segments.insert(id);
+                }
+                None => self.whole.extend(record.packs.iter().map(|(pack, ..)| *pack)),
+            }
+        }
+        Ok(())
+    }
+
+    fn add(&mut self, blob: &Blob) {
+        self.packs.entry(blob.pack).or_default().insert(blob.number, blob.digest);
+    }
 }

@@ -7,10 +7,10 @@ use super::{
     error::unless_removed,
     format::{Blob, Content, PackId, RunRecord},
     key_files::KeyFiles,
-    live_blobs::{BlobSet, LiveBlobs},
     names::RunFile,
     packs::{Inventory, Packs},
     parallel,
+    prune::{BlobSet, LiveBlobs},
     runs::{ABANDONED_AFTER, END_FILES, RunFiles, find_named, is_running},
 };
 use crate::Flaw;

@@ -17,7 +17,7 @@ use star_s3::{
 };
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use super::{Status, Value, sharing::Original, source::fetch_all};
+use super::{Status, Value, fetch_all, sharing::Original};
 use crate::{Error, fetch::is_damaged};
 
 /// From this size on, the S3 gateway stores a body in chunks.

@@ -10,10 +10,9 @@ use star_s3::restore::content_of_copy;
 use tokio::task::JoinSet;
 
 use super::{
-    Outcome, Value,
+    Outcome, Value, fetch_all,
     object::{Found, Target, Wanted, is_same_description},
     sharing::{Earlier, Original, Started},
-    source::fetch_all,
 };
 use crate::{
     Error,

@@ -19,8 +19,8 @@ use star_core::{
 use star_journal::{Body, DamageKind, Entry, Journal, JournalError, KeyRange};
 
 use super::{
-    slices::{self, Loaded},
-    stored_object::{Chunks, StoredObject},
+    Chunks, StoredObject,
+    merge::{self, Loaded},
 };
 
 /// A journal that is open for reading. No server can use it while it is open.
@@ -110,7 +110,7 @@ impl OfflineJournal {
         others: &[&Journal],
     ) -> Result<(StarNode<MemoryStore>, Recovered, Loaded), JournalError> {
         let mut store = MemoryStore::new(stars, u64::MAX).with_value_files(self.journal.values().clone());
-        let loaded = slices::load(&self.journal, slice, others, &mut store)?;
+        let loaded = merge::load_slice(&self.journal, slice, others, &mut store)?;
         let config = NodeConfig { is_durable: true, ..NodeConfig::new(ServerId::default(), "", Incarnation(1), stars) };
         let damaged = |error: RecoverError| self.damaged(error.to_string());
         let (mut node, mut recovered) =
@@ -123,7 +123,7 @@ impl OfflineJournal {
 
     /// Divides the keys into ranges that are loaded one at a time.
     pub fn slices(&self) -> Result<Vec<KeyRange>, JournalError> {
-        slices::slices([&self.journal].into_iter())
+        merge::slices([&self.journal].into_iter())
     }
 
     /// Reads every object.

@@ -10,8 +10,7 @@ use super::{
     Account, Export, Remarks,
     export::{Mapping, ServiceAccount, User},
     policy,
-    statement::{self, Statement},
-    variables::Variables,
+    statement::{self, Statement, Variables},
 };
 
 /// Leaves space for a number that makes the name unique.

@@ -6,8 +6,7 @@ use star_core::security::Pattern;
 
 use super::{
     actions::Tags,
-    statement::Clause,
-    variables::{self, ONE_BYTE, Piece, Variables, WILDCARD_IN_NAME},
+    statement::{self, Clause, ONE_BYTE, Piece, Variables, WILDCARD_IN_NAME},
 };
 
 pub(super) const PREFIX: &str = "s3:prefix";
@@ -155,7 +154,7 @@ fn substitute(text: &str, is_pattern: bool, variables: &Variables) -> Result<Str
     let mut result = String::new();
     for piece in variables.split(text) {
         match piece {
-            Piece::Unknown(name) => return Err(variables::unknown(name)),
+            Piece::Unknown(name) => return Err(statement::unknown_variable(name)),
             Piece::Text(part) if is_pattern && part.contains('?') => return Err(ONE_BYTE.to_owned()),
             Piece::Value(part) if is_pattern && part.contains(['*', '?']) => return Err(WILDCARD_IN_NAME.to_owned()),
             Piece::Text(part) | Piece::Value(part) => result.push_str(part),

@@ -11,8 +11,7 @@ use super::{
     actions::{ACTIONS, Action, LIST, LIST_VERSIONS, NEVER_ALLOWED, Place, Tags, WIDER_DENIES},
     conditions::{COPY_SOURCE, Condition, NEW_TAG, PREFIX, SOURCE_IP, TAG_KEYS, Translated, presence},
     resources::{self, Patterns, Resources},
-    statement::{Clause, Statement},
-    variables::Variables,
+    statement::{Clause, Statement, Variables},
 };
 
 const PROXIES: &str =

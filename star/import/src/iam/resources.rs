@@ -5,10 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{
-    statement::Statement,
-    variables::{self, ONE_BYTE, Piece, Variables, WILDCARD_IN_NAME},
-};
+use super::statement::{self, ONE_BYTE, Piece, Statement, Variables, WILDCARD_IN_NAME};
 
 pub(super) const PREFIX: &str = "arn:aws:s3:::";
 
@@ -60,7 +57,7 @@ impl Resources {
                 Piece::Text(part) => (part, false),
                 Piece::Value(part) => (part, true),
                 Piece::Unknown(name) => {
-                    self.reasons.insert(variables::unknown(name));
+                    self.reasons.insert(statement::unknown_variable(name));
                     has_grown = true;
                     ("*", false)
                 }

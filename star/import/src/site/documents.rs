@@ -1,14 +1,17 @@
 //! Converts a bucket's settings between their values in the file and their S3 documents.
 //!
 //! [`to_value`] defines the normal form. The parser passes its values through both directions, so equal settings have equal values.
+//!
+//! Tables map the fields of each setting to S3's XML.
 
-use chrono::DateTime;
+use std::collections::BTreeMap;
+
+use chrono::{DateTime, SecondsFormat};
 use serde_json::{Map, Value, json};
 use star_core::config::units::parse_size;
 use star_s3::import::Element;
 
-use super::field::{self, Column, Field, Kind, SUSPENDED};
-use crate::{acl, settings::Document};
+use crate::{Setting, acl, settings::Document};
 
 const LIFECYCLE_ACTIONS: [&str; 6] =
     ["expire_days", "expire_date", "expire_delete_markers", "noncurrent_days", "keep_noncurrent", "abort_uploads_days"];
@@ -90,10 +93,10 @@ fn read_column(element: &Element, kind: Kind, path: &[&'static str]) -> Option<V
         Kind::Enabled => (text != "Enabled").then_some(Value::Bool(false)),
         Kind::Mode => Some(text.to_ascii_lowercase().into()),
         Kind::Count => number().map(Value::from),
-        Kind::Size => number().map(field::size_value),
+        Kind::Size => number().map(size_value),
         Kind::Date => {
             let ms = DateTime::parse_from_rfc3339(text.trim()).ok()?.timestamp_millis();
-            field::time_text(ms.try_into().ok()?).split('T').next().map(Value::from)
+            time_text(ms.try_into().ok()?).split('T').next().map(Value::from)
         }
         Kind::Tags => tags_value(holder.all(last)),
     }
@@ -107,7 +110,7 @@ fn read_record(element: &Element, columns: &[Column]) -> Map<String, Value> {
 }
 
 fn write_rule(rule: &Value) -> Element {
-    let mut element = write_record(parent("Rule", Vec::new()), field::LIFECYCLE_RULE, rule);
+    let mut element = write_record(parent("Rule", Vec::new()), LIFECYCLE_RULE, rule);
     let filter = descend(&mut element, &["Filter"]);
     if filter.children.len() > 1 {
         filter.children = vec![parent("And", std::mem::take(&mut filter.children))];
@@ -129,7 +132,7 @@ fn read_rule(index: usize, stored: &Element) -> Value {
     let mut flat = stored.clone();
     descend(&mut flat, &["Filter"]).children = conditions.into_iter().flatten().chain(all("Tag")).cloned().collect();
     let mut rule = Map::from_iter([("id".to_owned(), Value::from(default_id(index)))]);
-    rule.extend(read_record(&flat, field::LIFECYCLE_RULE));
+    rule.extend(read_record(&flat, LIFECYCLE_RULE));
     rule.retain(|name, value| !(LIFECYCLE_ACTIONS.contains(&name.as_str()) && value.as_u64() == Some(0)));
     // A rule that wants two values for one tag matches nothing. With only one of them, it would delete objects.
     let mut tags = all("Tag").map(tag_pair);
@@ -154,24 +157,24 @@ pub(super) fn to_document(field: Field, value: &Value) -> Option<Document> {
     let lock = || root(vec![leaf("ObjectLockEnabled", "Enabled")]);
     let xml = match field {
         Field::Region => parent("CreateBucketConfiguration", vec![leaf("LocationConstraint", value.as_str()?)]),
-        Field::Retention => write_record(lock()?, field::RETENTION, value),
+        Field::Retention => write_record(lock()?, RETENTION, value),
         Field::Acl => {
-            let name = field::ACLS.into_iter().find(|name| value.as_str() == Some(*name));
+            let name = ACLS.into_iter().find(|name| value.as_str() == Some(*name));
             return Some(Document::CannedAcl(name.unwrap_or(acl::PRIVATE)));
         }
         _ if value.is_null() => return None,
         Field::Policy => return Some(Document::Policy(value.to_string())),
         Field::Versioning => root(vec![leaf("Status", if value.is_string() { "Suspended" } else { "Enabled" })])?,
         Field::ObjectLock => lock()?,
-        Field::Quota => write_record(root(Vec::new())?, field::QUOTA, value),
+        Field::Quota => write_record(root(Vec::new())?, QUOTA, value),
         Field::Tags => root(vec![parent("TagSet", tag_elements(value))])?,
         Field::Cors => {
-            let write = |rule| write_record(parent("CORSRule", Vec::new()), field::CORS_RULE, rule);
+            let write = |rule| write_record(parent("CORSRule", Vec::new()), CORS_RULE, rule);
             root(items(value).iter().map(write).collect())?
         }
         Field::Lifecycle => root(items(value).iter().map(write_rule).collect())?,
         Field::Ownership => root(vec![parent("Rule", vec![leaf("ObjectOwnership", text_of(value))])])?,
-        Field::Block => write_record(root(Vec::new())?, field::BLOCK, value),
+        Field::Block => write_record(root(Vec::new())?, BLOCK, value),
     };
     Some(Document::Xml(xml))
 }
@@ -188,15 +191,15 @@ pub(super) fn to_value(field: Field, document: &Document) -> Option<Value> {
         Field::Region => root.text_of("LocationConstraint").map(Value::from),
         Field::Versioning => Some(if root.text_of("Status")? == "Enabled" { json!(true) } else { json!(SUSPENDED) }),
         Field::ObjectLock => Some(json!(true)),
-        Field::Retention => filled(read_record(root, field::RETENTION)),
-        Field::Quota => filled(read_record(root, field::QUOTA)),
+        Field::Retention => filled(read_record(root, RETENTION)),
+        Field::Quota => filled(read_record(root, QUOTA)),
         Field::Tags => tags_value(root.child("TagSet")?.children.iter()),
-        Field::Cors => Some(root.children.iter().map(|rule| read_record(rule, field::CORS_RULE)).collect()),
+        Field::Cors => Some(root.children.iter().map(|rule| read_record(rule, CORS_RULE)).collect()),
         Field::Lifecycle => {
             Some(root.children.iter().enumerate().map(|(index, rule)| read_rule(index, rule)).collect())
         }
         Field::Ownership => root.child("Rule")?.text_of("ObjectOwnership").map(Value::from),
-        Field::Block => Some(read_record(root, field::BLOCK).into()),
+        Field::Block => Some(read_record(root, BLOCK).into()),
         Field::Acl | Field::Policy => None,
     }
 }
@@ -204,4 +207,153 @@ pub(super) fn to_value(field: Field, document: &Document) -> Option<Value> {
 /// Returns the normal form of a value; null if it sets nothing.
 pub(super) fn normalize(field: Field, value: &Value) -> Value {
     to_document(field, value).and_then(|document| to_value(field, &document)).unwrap_or_default()
+}
+
+/// The end of the year 9999. Later times have no form in the file, and count as this one.
+pub(super) const TIME_MS_MAX: u64 = 253_402_300_799_999;
+
+/// A setting of a bucket. Changes are listed in this order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Field {
+    Region,
+    Versioning,
+    ObjectLock,
+    Retention,
+    Quota,
+    Tags,
+    Cors,
+    Lifecycle,
+    Ownership,
+    Acl,
+    Block,
+    Policy,
+}
+
+/// The settings that a bucket has, each in the normal form of its value in the file. A policy is its JSON.
+pub(super) type Settings = BTreeMap<Field, Value>;
+
+pub(super) const SUSPENDED: &str = "suspended";
+
+impl Field {
+    pub(super) const ALL: [Self; 12] = [
+        Self::Region,
+        Self::Versioning,
+        Self::ObjectLock,
+        Self::Retention,
+        Self::Quota,
+        Self::Tags,
+        Self::Cors,
+        Self::Lifecycle,
+        Self::Ownership,
+        Self::Acl,
+        Self::Block,
+        Self::Policy,
+    ];
+
+    pub(super) fn name(self) -> &'static str {
+        self.row().0
+    }
+
+    /// Returns the S3 setting that contains it. Only the creation of a bucket sets the region.
+    pub(super) fn setting(self) -> Option<Setting> {
+        self.row().1
+    }
+
+    /// Returns whether pruning leaves it: a bucket can never lose it, or it protects the objects.
+    pub(super) fn outlasts_pruning(self) -> bool {
+        matches!(self, Self::Region | Self::Versioning | Self::ObjectLock | Self::Retention | Self::Block)
+    }
+
+    fn row(self) -> (&'static str, Option<Setting>) {
+        match self {
+            Self::Region => ("region", None),
+            Self::Versioning => ("versioning", Some(Setting::Versioning)),
+            Self::ObjectLock => ("object_lock", Some(Setting::ObjectLock)),
+            Self::Retention => ("retention", Some(Setting::ObjectLock)),
+            Self::Quota => ("quota", Some(Setting::Quota)),
+            Self::Tags => ("tags", Some(Setting::Tags)),
+            Self::Cors => ("cors", Some(Setting::Cors)),
+            Self::Lifecycle => ("lifecycle", Some(Setting::Lifecycle)),
+            Self::Ownership => ("ownership", Some(Setting::Ownership)),
+            Self::Acl => ("acl", Some(Setting::Acl)),
+            Self::Block => ("public_access_block", Some(Setting::PublicAccessBlock)),
+            Self::Policy => ("policy", Some(Setting::Policy)),
+        }
+    }
+}
+
+/// The type of a [`Column`].
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Kind {
+    Text,
+    Texts,
+    /// The normal form omits `false`.
+    Flag,
+    /// A rule's `Status`. The normal form omits `true`.
+    Enabled,
+    /// A retention's mode.
+    Mode,
+    Count,
+    Size,
+    Date,
+    Tags,
+}
+
+/// A field of a table in the file: its name, its type, and the path of its XML element.
+pub(super) type Column = (&'static str, Kind, &'static [&'static str]);
+
+pub(super) const LIFECYCLE_RULE: &[Column] = &[
+    ("id", Kind::Text, &["ID"]),
+    ("enabled", Kind::Enabled, &["Status"]),
+    ("prefix", Kind::Text, &["Filter", "Prefix"]),
+    ("tags", Kind::Tags, &["Filter", "Tag"]),
+    ("larger_than", Kind::Size, &["Filter", "ObjectSizeGreaterThan"]),
+    ("smaller_than", Kind::Size, &["Filter", "ObjectSizeLessThan"]),
+    ("expire_days", Kind::Count, &["Expiration", "Days"]),
+    ("expire_date", Kind::Date, &["Expiration", "Date"]),
+    ("expire_delete_markers", Kind::Flag, &["Expiration", "ExpiredObjectDeleteMarker"]),
+    ("noncurrent_days", Kind::Count, &["NoncurrentVersionExpiration", "NoncurrentDays"]),
+    ("keep_noncurrent", Kind::Count, &["NoncurrentVersionExpiration", "NewerNoncurrentVersions"]),
+    ("abort_uploads_days", Kind::Count, &["AbortIncompleteMultipartUpload", "DaysAfterInitiation"]),
+];
+
+pub(super) const CORS_RULE: &[Column] = &[
+    ("id", Kind::Text, &["ID"]),
+    ("origins", Kind::Texts, &["AllowedOrigin"]),
+    ("methods", Kind::Texts, &["AllowedMethod"]),
+    ("headers", Kind::Texts, &["AllowedHeader"]),
+    ("expose_headers", Kind::Texts, &["ExposeHeader"]),
+    ("max_age_seconds", Kind::Count, &["MaxAgeSeconds"]),
+];
+
+pub(super) const RETENTION: &[Column] = &[
+    ("mode", Kind::Mode, &["Rule", "DefaultRetention", "Mode"]),
+    ("days", Kind::Count, &["Rule", "DefaultRetention", "Days"]),
+    ("years", Kind::Count, &["Rule", "DefaultRetention", "Years"]),
+];
+
+pub(super) const QUOTA: &[Column] = &[("bytes", Kind::Size, &["Bytes"]), ("objects", Kind::Count, &["Objects"])];
+
+pub(super) const BLOCK: &[Column] = &[
+    ("block_public_acls", Kind::Flag, &["BlockPublicAcls"]),
+    ("ignore_public_acls", Kind::Flag, &["IgnorePublicAcls"]),
+    ("block_public_policy", Kind::Flag, &["BlockPublicPolicy"]),
+    ("restrict_public_buckets", Kind::Flag, &["RestrictPublicBuckets"]),
+];
+
+pub(super) const OWNERSHIPS: [&str; 3] = ["BucketOwnerEnforced", "BucketOwnerPreferred", "ObjectWriter"];
+pub(super) const ACLS: [&str; 4] = [crate::acl::PRIVATE, "authenticated-read", "public-read", "public-read-write"];
+
+/// Returns the normal form of a size: exact, in the largest unit that allows that.
+fn size_value(bytes: u64) -> Value {
+    let units = [("TiB", 1 << 40), ("TB", 1_000_000_000_000), ("GiB", 1 << 30), ("GB", 1_000_000_000)];
+    let mut units = units.into_iter().chain([("MiB", 1 << 20), ("MB", 1_000_000), ("KiB", 1 << 10)]);
+    let unit = units.find(|(_, size): &(_, u64)| bytes > 0 && bytes.is_multiple_of(*size));
+    unit.map_or_else(|| bytes.into(), |(name, size)| format!("{} {name}", bytes / size).into())
+}
+
+/// Returns the normal form of a time.
+pub(super) fn time_text(unix_ms: u64) -> String {
+    let time = DateTime::from_timestamp_millis(unix_ms.min(TIME_MS_MAX) as i64).unwrap_or_default();
+    time.to_rfc3339_opts(SecondsFormat::AutoSi, true)
 }

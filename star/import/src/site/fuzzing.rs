@@ -29,7 +29,7 @@ pub fn file(input: &[u8]) -> bool {
     let mut state = State { keys: plan.keys.clone(), ..State::default() };
     for step in plan.before_keys.iter().chain(&plan.after_keys) {
         let (field, value) = match &step.operation {
-            Operation::Create(region) => (super::field::Field::Region, region),
+            Operation::Create(region) => (super::documents::Field::Region, region),
             Operation::Set(field, value) => (*field, value),
             Operation::Delete => panic!("an empty cluster has nothing to delete"),
         };

@@ -3,9 +3,7 @@
 //! [`Site::parse`] reads it, and [`State::read`] reads the cluster. Both hold each setting in one normal form, so [`Plan::new`] can
 //! compare them, and [`State::print`] can write a file without a difference.
 
-mod change;
 mod documents;
-mod field;
 pub mod fuzzing;
 mod parse_bucket;
 mod parse_key;
@@ -13,22 +11,18 @@ mod plan;
 mod plan_bucket;
 mod plan_keys;
 mod policy;
-mod print;
 mod reader;
-mod run;
 mod state;
 
 use std::{collections::BTreeMap, io};
 
 use toml::de::{DeTable, DeValue};
 
+use self::{parse_bucket::WantedBucket, parse_key::WantedKey, reader::Node};
 pub use self::{
-    change::{Action, Change},
-    plan::{Denies, GeneratedKey, Plan},
-    run::Run,
+    plan::{Action, Change, Denies, GeneratedKey, Plan, Run},
     state::State,
 };
-use self::{parse_bucket::WantedBucket, parse_key::WantedKey, reader::Node};
 
 /// The name of the key that `star s3 --single` adds for itself. It is neither printed nor pruned.
 pub const SINGLE_KEY: &str = "s3-single";

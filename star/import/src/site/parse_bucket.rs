@@ -6,8 +6,8 @@ use serde_json::{Map, Value, json};
 use star_s3::bucket_settings::{check_document, check_policy};
 
 use super::{
-    Inputs, Result, documents,
-    field::{self, Column, Field, Kind, SUSPENDED},
+    Inputs, Result,
+    documents::{self, Column, Field, Kind, SUSPENDED},
     policy,
     reader::{Node, Table},
 };
@@ -69,15 +69,15 @@ fn setting(field: Field, node: Node<'_>) -> Result<Value> {
         },
         Field::ObjectLock => node.flag()?.into(),
         Field::Retention => retention(node)?,
-        Field::Quota if node.value.is_table() => record(node, field::QUOTA)?,
+        Field::Quota if node.value.is_table() => record(node, documents::QUOTA)?,
         Field::Quota => json!({"bytes": node.size()?}),
         Field::Tags => tags(node)?,
-        Field::Cors => rules(field, node, field::CORS_RULE)?,
-        Field::Lifecycle => rules(field, node, field::LIFECYCLE_RULE)?,
-        Field::Ownership => node.choice(&field::OWNERSHIPS)?.into(),
-        Field::Acl => node.choice(&field::ACLS)?.into(),
-        Field::Block if node.value.is_bool() => field::BLOCK.iter().map(|column| (column.0, true)).collect(),
-        Field::Block => record(node, field::BLOCK)?,
+        Field::Cors => rules(field, node, documents::CORS_RULE)?,
+        Field::Lifecycle => rules(field, node, documents::LIFECYCLE_RULE)?,
+        Field::Ownership => node.choice(&documents::OWNERSHIPS)?.into(),
+        Field::Acl => node.choice(&documents::ACLS)?.into(),
+        Field::Block if node.value.is_bool() => documents::BLOCK.iter().map(|column| (column.0, true)).collect(),
+        Field::Block => record(node, documents::BLOCK)?,
         Field::Policy => unreachable!("a policy has several fields"),
     };
     check(field, node, &value)?;
@@ -95,7 +95,7 @@ fn check(field: Field, node: Node<'_>, value: &Value) -> Result<()> {
 
 /// Replaces the names of XML elements in the gateway's message by those of the file's fields.
 fn in_words_of_the_file(field: Field, message: &str) -> String {
-    let columns = if field == Field::Cors { field::CORS_RULE } else { field::LIFECYCLE_RULE };
+    let columns = if field == Field::Cors { documents::CORS_RULE } else { documents::LIFECYCLE_RULE };
     let rename = |piece: &str| {
         let word = piece.trim_end_matches(|last: char| !last.is_ascii_alphanumeric());
         let name = match word {
@@ -125,7 +125,7 @@ fn record(node: Node<'_>, columns: &[Column]) -> Result<Value> {
             Kind::Count => node.count()?.into(),
             Kind::Size => node.size()?.into(),
             Kind::Date => {
-                let time = field::time_text(node.time_ms()?);
+                let time = documents::time_text(node.time_ms()?);
                 time.strip_suffix("T00:00:00Z").ok_or_else(|| node.expected("a date, without a time"))?.into()
             }
             Kind::Tags => tags(node)?,
@@ -136,7 +136,7 @@ fn record(node: Node<'_>, columns: &[Column]) -> Result<Value> {
 }
 
 fn retention(node: Node<'_>) -> Result<Value> {
-    let value = record(node, field::RETENTION)?;
+    let value = record(node, documents::RETENTION)?;
     let is_valid = match (value["days"].as_u64(), value["years"].as_u64()) {
         (Some(days), None) => (1..=RETENTION_DAYS_MAX).contains(&days),
         (None, Some(years)) => (1..=RETENTION_YEARS_MAX).contains(&years),

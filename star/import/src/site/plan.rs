@@ -1,19 +1,27 @@
-//! Compares a file with a cluster, and orders the requests that remove the difference.
+//! Compares a file with a cluster, orders the requests that remove the difference, and sends them through the gateway's own operations.
 
-use std::{collections::BTreeMap, ops::Range};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+};
 
+use bytes::Bytes;
+use hyper::{Method, Request, StatusCode};
+use serde::Serialize;
 use serde_json::Value;
 use star_core::{
     planted::is_planted,
     security::{DenyRule, KeyRecord},
 };
+use star_s3::embedded::Service;
 
 use super::{
-    Action, Change, FileError, Site, State,
-    field::{Field, Settings},
+    FileError, Site, State,
+    documents::{self, Field, Settings},
     plan_bucket::{self, denies_key},
-    plan_keys,
+    plan_keys, policy, state,
 };
+use crate::settings::{self, Document, Refusal};
 
 /// One request about a bucket.
 #[derive(Debug)]
@@ -160,4 +168,186 @@ impl Plan {
         self.changes.push(change);
         self.changes.len() - 1
     }
+}
+
+/// What happens to a bucket, a key or a setting.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Action {
+    /// It does not exist yet.
+    Add,
+    /// It gets another value.
+    Change,
+    /// It is deleted, revoked or removed.
+    Remove,
+}
+
+/// A change of a bucket or a key, or of one of its settings. It never contains a secret.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+pub struct Change {
+    /// What happens.
+    pub action: Action,
+    /// `bucket`, `key` or `cluster`.
+    pub kind: &'static str,
+    /// The name of the bucket or the key.
+    pub name: String,
+    /// The setting; `None` for the bucket or the key itself.
+    pub setting: Option<String>,
+    /// The setting's present value, as in the file.
+    pub before: Value,
+    /// The setting's new value.
+    pub after: Value,
+    /// The consequences that an operator must know.
+    pub warnings: Vec<String>,
+}
+
+impl Change {
+    pub(super) fn new(action: Action, kind: &'static str, name: &str) -> Self {
+        let name = name.to_owned();
+        Self { action, kind, name, setting: None, before: Value::Null, after: Value::Null, warnings: Vec::new() }
+    }
+
+    /// Returns the change of a setting. A null value is an absent one, and a secret has two of them.
+    pub(super) fn of_setting(kind: &'static str, name: &str, setting: &str, before: &Value, after: &Value) -> Self {
+        let action = match (before.is_null(), after.is_null()) {
+            (true, false) => Action::Add,
+            (false, true) => Action::Remove,
+            _ => Action::Change,
+        };
+        let setting = Some(setting.to_owned());
+        Self { setting, before: before.clone(), after: after.clone(), ..Self::new(action, kind, name) }
+    }
+
+    /// Returns what it changes, such as `bucket photos: quota`.
+    pub fn subject(&self) -> String {
+        let owner = [self.kind, &self.name].join(" ");
+        self.setting.as_ref().map_or_else(|| owner.clone(), |setting| format!("{}: {setting}", owner.trim_end()))
+    }
+
+    /// Returns its lines in the difference.
+    pub fn lines(&self) -> Vec<String> {
+        let sign = match self.action {
+            Action::Add => '+',
+            Action::Change => '~',
+            Action::Remove => '-',
+        };
+        let head = format!("{sign} {}", self.subject());
+        let mut lines = match (self.parts(&self.before), self.parts(&self.after), &self.before, &self.after) {
+            (Some(before), Some(after), ..) => {
+                let removed =
+                    before.iter().filter(|part| !after.contains(part)).map(|part| format!("    - {}", part.1));
+                let added = after.iter().filter(|part| !before.contains(part)).map(|part| format!("    + {}", part.1));
+                [head].into_iter().chain(removed).chain(added).collect()
+            }
+            (.., Value::Null, Value::Null) => vec![head],
+            (.., Value::Null, after) => vec![format!("{head} = {}", state::inline(after))],
+            (.., before, Value::Null) => vec![format!("{head} (was {})", state::inline(before))],
+            (.., before, after) => vec![format!("{head} = {} (was {})", state::inline(after), state::inline(before))],
+        };
+        lines.extend(self.warnings.iter().map(|warning| format!("    ! {warning}")));
+        lines
+    }
+
+    /// Splits a value into its rules or statements, if the setting has such.
+    fn parts(&self, value: &Value) -> Option<Vec<Part>> {
+        Some(match self.setting.as_deref()? {
+            "policy" => policy::statements(value).into_iter().map(|it| Part::new(it, it.to_string())).collect(),
+            "cors" | "lifecycle" => documents::items(value).iter().map(|it| Part::new(it, state::inline(it))).collect(),
+            _ => return None,
+        })
+    }
+}
+
+/// A rule or a statement: the text by which it is compared, and the one that is shown.
+struct Part(String, String);
+
+impl Part {
+    fn new(value: &Value, shown: String) -> Self {
+        Self(crate::settings::canonical_json(value), shown)
+    }
+}
+
+impl PartialEq for Part {
+    fn eq(&self, other: &Self) -> bool {
+        self.0 == other.0
+    }
+}
+
+/// The id of the caller. No key can have it, so a Deny for a key never refuses these requests.
+const CALLER: &str = "star apply";
+
+/// Sends a request with all rights. Returns the body of the response, or `None` for status 404.
+pub(super) async fn request(
+    service: &Service,
+    method: Method,
+    uri: &str,
+    document: Option<&Document>,
+) -> Result<Option<Bytes>, Refusal> {
+    let head = Request::builder().method(method).uri(uri);
+    settings::send(service, CALLER, head, document).await
+}
+
+/// The execution of a plan's changes of buckets. The caller changes the keys between its two parts.
+#[derive(Debug)]
+pub struct Run<'a> {
+    plan: &'a Plan,
+    /// The positions of the changes that are complete.
+    pub done: BTreeSet<usize>,
+    refused: Vec<&'a Step>,
+}
+
+impl<'a> Run<'a> {
+    /// Prepares the execution.
+    pub fn new(plan: &'a Plan) -> Self {
+        Self { plan, done: BTreeSet::new(), refused: Vec::new() }
+    }
+
+    /// Creates and configures the buckets. `service` must know the plan's keys, so that a Deny can name a key before it exists.
+    pub async fn before_keys(&mut self, service: &Service) -> Result<(), String> {
+        let plan = self.plan;
+        for step in &plan.before_keys {
+            match self.execute(service, step).await {
+                Err(refusal) if step.may_be_denied && refusal.status.is_client_error() => self.refused.push(step),
+                result => result.map_err(|refusal| describe(step, &refusal))?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Lifts denies, and deletes buckets.
+    pub async fn after_keys(&mut self, service: &Service) -> Result<(), String> {
+        let plan = self.plan;
+        for step in plan.after_keys.iter().chain(std::mem::take(&mut self.refused)) {
+            self.execute(service, step).await.map_err(|refusal| describe(step, &refusal))?;
+        }
+        Ok(())
+    }
+
+    async fn execute(&mut self, service: &Service, step: &Step) -> Result<(), Refusal> {
+        let (method, query, document) = match &step.operation {
+            Operation::Create(region) => (Method::PUT, "", documents::to_document(Field::Region, region)),
+            Operation::Delete => (Method::DELETE, "", None),
+            Operation::Set(field, value) => {
+                let document = documents::to_document(*field, value);
+                let method = if document.is_some() { Method::PUT } else { Method::DELETE };
+                (method, field.setting().map_or("", crate::Setting::subresource), document)
+            }
+        };
+        let uri = format!("/{}?{query}", step.bucket);
+        let response = request(service, method, uri.trim_end_matches('?'), document.as_ref()).await?;
+        if response.is_none() && !matches!(step.operation, Operation::Delete) {
+            return Err(Refusal { status: StatusCode::NOT_FOUND, message: "it was deleted meanwhile".to_owned() });
+        }
+        self.done.extend(&step.completes);
+        Ok(())
+    }
+}
+
+fn describe(step: &Step, refusal: &Refusal) -> String {
+    let what = match &step.operation {
+        Operation::Create(_) => "create".to_owned(),
+        Operation::Set(field, _) => format!("set {} of", field.name()),
+        Operation::Delete => "delete".to_owned(),
+    };
+    format!("cannot {what} the bucket {}: {}", step.bucket, refusal.message)
 }

@@ -9,8 +9,8 @@ use star_core::security::KeyRecord;
 use star_s3::bucket_settings::{CheckedPolicy, check_policy};
 
 use super::{
-    Action, Change, Denies, FileError, Plan, Result, documents,
-    field::{Field, SUSPENDED, Settings},
+    Action, Change, Denies, FileError, Plan, Result,
+    documents::{self, Field, SUSPENDED, Settings},
     parse_bucket::WantedBucket,
     plan::{Operation, Step},
     policy,

@@ -9,7 +9,7 @@ use star_core::{
 };
 
 use super::{
-    Action, Change, FileError, GeneratedKey, Plan, Result, SINGLE_KEY, Site, State, field,
+    Action, Change, FileError, GeneratedKey, Plan, Result, SINGLE_KEY, Site, State, documents,
     parse_key::{Wanted, WantedKey},
     policy,
 };
@@ -29,7 +29,7 @@ pub(super) fn describe(key: &KeyRecord) -> Value {
     }
     let mut policies: Vec<_> = key.policies.iter().map(|text| policy::to_value(text)).collect();
     add("policy", if policies.len() > 1 { Some(policies.into()) } else { policies.pop() });
-    let time = |ms: Option<u64>| ms.map(|ms| Value::from(field::time_text(ms)));
+    let time = |ms: Option<u64>| ms.map(|ms| Value::from(documents::time_text(ms)));
     add("expires", time(key.expires_ms));
     add("old_secret", key.old_secret.is_some().then_some(Value::Bool(true)));
     add("old_secret_expires", time(key.old_secret.as_ref().and_then(|old| old.expires_ms)));

@@ -155,7 +155,7 @@ impl<'a> Node<'a> {
         let date = NaiveDate::parse_from_str(&text, "%Y-%m-%d").map(|date| date.and_time(NaiveTime::MIN).and_utc());
         let time = date.or_else(|_| DateTime::parse_from_rfc3339(&text).map(|time| time.to_utc()));
         let ms = time.ok().and_then(|time| u64::try_from(time.timestamp_millis()).ok());
-        ms.filter(|ms| *ms <= super::field::TIME_MS_MAX).ok_or_else(|| {
+        ms.filter(|ms| *ms <= super::documents::TIME_MS_MAX).ok_or_else(|| {
             self.expected("a date such as 2030-01-31, or a time with its zone such as 2030-01-31T12:00:00Z")
         })
     }

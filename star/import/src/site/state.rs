@@ -1,9 +1,12 @@
-//! The buckets and keys of a cluster, read from it and written as a file.
+//! The buckets and keys of a cluster, read from it and written as a TOML file.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt::Write,
+};
 
 use hyper::{Method, StatusCode};
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 use star_client::StarClient;
 use star_core::security::{KeyRecord, Keyring, RevokedSecrets};
 use star_s3::{
@@ -15,11 +18,10 @@ use star_s3::{
 };
 
 use super::{
-    SINGLE_KEY, Site, documents,
-    field::{Field, Settings},
+    SINGLE_KEY, Site,
+    documents::{self, Field, Settings},
+    plan::request,
     plan_keys,
-    print::{fields, key, setting},
-    run::request,
 };
 use crate::settings::Document;
 
@@ -119,4 +121,60 @@ fn settings(bucket: &Stored) -> Settings {
         }
     };
     Field::ALL.into_iter().filter_map(|field| Some((field, read(field)?))).collect()
+}
+
+pub(super) fn fields(table: &Value) -> impl Iterator<Item = (&String, &Value)> {
+    table.as_object().into_iter().flat_map(Map::iter)
+}
+
+pub(super) fn setting(name: &str, value: &Value) -> String {
+    let list = |format: fn(&Value) -> String| {
+        format!("[\n  {},\n]", documents::items(value).iter().map(format).collect::<Vec<_>>().join(",\n  "))
+    };
+    match (name, value) {
+        ("policy", Value::Array(_)) => list(policy),
+        ("policy", _) => policy(value),
+        ("cors" | "lifecycle", _) => list(inline),
+        _ => inline(value),
+    }
+}
+
+fn policy(value: &Value) -> String {
+    let text = format!("{value:#}");
+    let needs_escapes = text.contains("'''") || text.contains(|one: char| one.is_control() && one != '\n');
+    if needs_escapes { quoted(&value.to_string()) } else { format!("'''\n{text}\n'''") }
+}
+
+/// Returns a value as TOML on one line.
+pub(super) fn inline(value: &Value) -> String {
+    match value {
+        Value::String(text) => quoted(text),
+        Value::Number(number) if !number.is_i64() => format!("\"{number}\""),
+        Value::Array(items) => format!("[{}]", items.iter().map(inline).collect::<Vec<_>>().join(", ")),
+        Value::Object(table) if !table.is_empty() => {
+            let fields: Vec<_> =
+                table.iter().map(|(name, value)| format!("{} = {}", key(name), inline(value))).collect();
+            format!("{{ {} }}", fields.join(", "))
+        }
+        _ => value.to_string(),
+    }
+}
+
+pub(super) fn key(name: &str) -> String {
+    let is_bare = !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
+    if is_bare { name.to_owned() } else { quoted(name) }
+}
+
+fn quoted(text: &str) -> String {
+    let mut quoted = String::from('"');
+    for character in text.chars() {
+        match character {
+            '"' | '\\' => quoted.extend(['\\', character]),
+            _ if character.is_control() => {
+                write!(quoted, "\\u{:04x}", u32::from(character)).expect("a string can be written");
+            }
+            _ => quoted.push(character),
+        }
+    }
+    quoted + "\""
 }

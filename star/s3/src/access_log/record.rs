@@ -1,11 +1,15 @@
 //! Collects what the logs say about a request, while it runs.
+//!
+//! Its line is delayed until the kernel has its whole response. hyper drops a body while its last piece, of several MiB, is unsent.
 
 use std::{
     cell::RefCell,
+    io::{self, IoSlice},
     net::IpAddr,
+    pin::Pin,
     rc::Rc,
     sync::Arc,
-    task::{Poll, ready},
+    task::{Context, Poll, ready},
 };
 
 use bytes::Bytes;
@@ -15,6 +19,7 @@ use hyper::{
     header::{CONTENT_LENGTH, USER_AGENT},
 };
 use star_core::Time;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::{
     AccessLog,
@@ -64,7 +69,7 @@ impl Record {
     }
 
     /// Does nothing without an access log.
-    pub(super) fn update_details(&self, change: impl FnOnce(&mut Details)) {
+    fn update_details(&self, change: impl FnOnce(&mut Details)) {
         self.update(|entry| {
             if entry.log.is_some() {
                 change(&mut entry.details);
@@ -72,7 +77,7 @@ impl Record {
         });
     }
 
-    pub(super) fn has_log(&self) -> bool {
+    fn has_log(&self) -> bool {
         self.0.as_ref().is_some_and(|entry| entry.borrow().log.is_some())
     }
 
@@ -245,6 +250,78 @@ fn shorten(text: &str, bytes_max: usize) -> String {
 
 fn shorten_name(text: &str) -> String {
     shorten(text, NAME_BYTES_MAX)
+}
+
+/// The records of a connection's responses that are not sent yet. If it is dropped, they are logged as cut off.
+#[derive(Default)]
+pub(crate) struct Unsent(RefCell<Vec<Record>>);
+
+impl Unsent {
+    pub(crate) fn add(&self, record: Record) {
+        if record.has_log() {
+            record.update_details(|details| details.awaits_flush = true);
+            self.0.borrow_mut().push(record);
+        }
+    }
+
+    /// Wraps the connection's stream. hyper flushes that whenever its own buffer is empty.
+    pub(crate) fn watch<S>(&self, stream: S) -> Watched<'_, S> {
+        Watched { stream, unsent: self }
+    }
+
+    fn remove_complete(&self) {
+        self.0.borrow_mut().retain(|record| {
+            let mut is_sent = false;
+            record.update_details(|details| {
+                is_sent = details.is_complete;
+                details.awaits_flush = !is_sent;
+            });
+            !is_sent
+        });
+    }
+}
+
+pub(crate) struct Watched<'a, S> {
+    stream: S,
+    unsent: &'a Unsent,
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for Watched<'_, S> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_read(context, buffer)
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for Watched<'_, S> {
+    fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write(context, bytes)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write_vectored(context, slices)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        ready!(Pin::new(&mut self.stream).poll_flush(context))?;
+        self.unsent.remove_complete();
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(context)
+    }
 }
 
 #[cfg(test)]

@@ -6,8 +6,8 @@ use star_client::{ByteRange, Staged};
 
 use super::{
     Call,
-    attributes::with_checksum,
     call::Target,
+    get::with_checksum,
     headers, multipart,
     put::{self, Sink},
 };

@@ -1,11 +1,9 @@
 //! S3's operations. [`respond`] authenticates a request, `routes` and `call` authorize it, and one module for each subject carries it out.
 
 mod acl;
-mod attributes;
 pub mod bucket_settings;
 mod buckets;
 mod call;
-mod complete;
 mod copy;
 pub(crate) mod cors;
 mod delete;

@@ -5,8 +5,8 @@ use std::rc::Rc;
 use futures_util::{FutureExt, future::LocalBoxFuture};
 
 use super::{
-    Call, acl, attributes, buckets, complete, copy, cors, delete, get, inputs, lifecycle, list, lock, multipart,
-    policy, public_access, put, quota, tagging,
+    Call, acl, buckets, copy, cors, delete, get, inputs, lifecycle, list, lock, multipart, policy, public_access, put,
+    quota, tagging,
 };
 use crate::{
     body::Source,
@@ -199,9 +199,9 @@ async fn on_object(call: &Rc<Call>, operation: Operation<'_>, source: &mut Sourc
         ("PUT", "uploadId") if is_copy => copy::part(call, target).boxed_local(),
         ("PUT", "uploadId") => multipart::put_part(call, target, source).boxed_local(),
         ("GET", "uploadId") => multipart::list_parts(call, target).boxed_local(),
-        ("POST", "uploadId") => complete::upload(call, target, source).boxed_local(),
+        ("POST", "uploadId") => multipart::complete_upload(call, target, source).boxed_local(),
         ("DELETE", "uploadId") => multipart::abort(call, target).boxed_local(),
-        ("GET", "attributes") => attributes::get(call, target).boxed_local(),
+        ("GET", "attributes") => get::attributes(call, target).boxed_local(),
         ("GET", "tagging") => tagging::of_object(call, target).boxed_local(),
         ("PUT", "tagging") => tagging::set_on_object(call, target, Some(source)).boxed_local(),
         ("DELETE", "tagging") => tagging::set_on_object(call, target, None).boxed_local(),

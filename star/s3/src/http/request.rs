@@ -1,14 +1,19 @@
-//! A request without its body.
+//! A request without its body, and what proxies report about its client.
 
-use std::{borrow::Cow, net::IpAddr, str::FromStr};
+use std::{
+    borrow::Cow,
+    net::{IpAddr, Ipv6Addr, SocketAddr},
+    str::FromStr,
+};
 
 use hyper::{
     HeaderMap, Method, Uri,
     header::{HeaderName, HeaderValue},
     http::request::Parts,
 };
+use star_core::planted::is_planted;
 
-use super::{forwarded, query, text::decode};
+use super::{Network, query, text::decode};
 use crate::{
     Settings,
     error::{Code, Result, ensure},
@@ -44,8 +49,8 @@ pub(crate) struct Request {
 impl Request {
     /// Finds the bucket in the host's name if that is below one of the gateway's domains, and otherwise in the path.
     pub(crate) fn new(head: Parts, settings: &Settings) -> Result<Self> {
-        let client_ip = forwarded::client_ip(&head, &settings.trusted_proxies);
-        let is_secure = forwarded::is_https(&head, &settings.trusted_proxies);
+        let client_ip = client_ip(&head, &settings.trusted_proxies);
+        let is_secure = is_https(&head, &settings.trusted_proxies);
         let Parts { method, uri, mut headers, .. } = head;
         let mut bytes = uri.path_and_query().map_or(0, |target| target.as_str().len());
         let mut latin1_headers = Vec::new();
@@ -105,7 +110,7 @@ impl Request {
     /// Returns its URL, without the query.
     pub(crate) fn url(&self) -> String {
         // The scheme grants nothing here, so any proxy may report it.
-        let is_https = self.is_secure || forwarded::https_reports(&self.headers).next() == Some(true);
+        let is_https = self.is_secure || https_reports(&self.headers).next() == Some(true);
         let scheme = if is_https { "https" } else { "http" };
         format!("{scheme}://{}{}", self.header("host").unwrap_or_default(), self.uri.path())
     }
@@ -187,4 +192,60 @@ fn trim_prefix_of_uploads(query: &mut [(String, String)]) {
 fn number(name: &str, text: Option<&str>) -> Result<Option<u64>> {
     let parsed = text.filter(|text| !text.is_empty()).map(str::parse).transpose();
     parsed.map_err(|_| Code::InvalidArgument.because(format!("{name} must be a whole number, and not negative")))
+}
+
+const FORWARDED_FOR: &str = "x-forwarded-for";
+
+/// The address at the other end of a request's connection. It is an extension of the request.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct PeerAddress(pub(crate) IpAddr);
+
+/// Returns the client's address in canonical form, or `None` if it is unknown.
+///
+/// Only `X-Forwarded-For` is read. Most proxies append to that header, and pass a client's `Forwarded` and `X-Real-IP` on unchanged.
+pub(crate) fn client_ip(head: &Parts, trusted_proxies: &[Network]) -> Option<IpAddr> {
+    let is_proxy = |address| trusted_proxies.iter().any(|network| network.contains(address));
+    let headers = &head.headers;
+    let mut client = head.extensions.get::<PeerAddress>()?.0.to_canonical();
+    if !is_proxy(client) && !is_planted("trust-any-proxy") {
+        return Some(client);
+    }
+    if !headers.contains_key(FORWARDED_FOR) {
+        // A policy may allow the proxy's own address, so a relayed request must not get it.
+        let is_relayed = headers.contains_key("forwarded") || headers.contains_key("x-real-ip");
+        return (!is_relayed).then_some(client);
+    }
+    // Each proxy appends its peer. The client itself has written whatever precedes its address.
+    let lines = headers.get_all(FORWARDED_FOR).into_iter().rev();
+    for entry in lines.flat_map(|line| line.as_bytes().rsplit(|byte| *byte == b',')) {
+        client = parse_entry(entry)?.to_canonical();
+        if !is_proxy(client) {
+            break;
+        }
+    }
+    Some(client)
+}
+
+/// Parses an address, which may have a port or brackets.
+fn parse_entry(entry: &[u8]) -> Option<IpAddr> {
+    let text = str::from_utf8(entry.trim_ascii()).ok()?;
+    if let Some(address) = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
+        return address.parse::<Ipv6Addr>().ok().map(IpAddr::V6);
+    }
+    text.parse::<IpAddr>().or_else(|_| text.parse::<SocketAddr>().map(|socket| socket.ip())).ok()
+}
+
+/// Returns whether each proxy's report says HTTPS, in the order of the proxies. The client may have written the first ones.
+fn https_reports(headers: &HeaderMap) -> impl Iterator<Item = bool> {
+    let items = |name| headers.get_all(name).into_iter().flat_map(|line| line.to_str().unwrap_or_default().split(','));
+    let pairs = items("forwarded").flat_map(|item| item.split(';')).filter_map(|pair| pair.trim().split_once('='));
+    let protos = pairs.filter(|(name, _)| name.eq_ignore_ascii_case("proto")).map(|(_, value)| value.trim_matches('"'));
+    items("x-forwarded-proto").chain(protos).map(|scheme| scheme.trim().eq_ignore_ascii_case("https"))
+}
+
+/// Returns whether a trusted proxy has relayed the request, and all reports say HTTPS.
+fn is_https(head: &Parts, trusted_proxies: &[Network]) -> bool {
+    let is_proxy = |peer: &PeerAddress| trusted_proxies.iter().any(|network| network.contains(peer.0.to_canonical()));
+    (head.extensions.get::<PeerAddress>().is_some_and(is_proxy) || is_planted("trust-any-proxy"))
+        && https_reports(&head.headers).reduce(|all, one| all && one) == Some(true)
 }

@@ -1,9 +1,19 @@
-//! What a caller wants to do, with the facts that conditions compare.
+//! What a caller wants to do, with the facts that conditions compare and the keys that name those.
+
+use std::borrow::Cow;
+
+use hyper::Method;
+use star_core::Clock;
 
 use super::Action;
 use crate::{
-    http::Request,
-    store::{Labels, Tags},
+    auth::v4::{PAYLOAD_HEADER, UNSIGNED_PAYLOAD},
+    error::{Result, S3Error},
+    http::{
+        Request,
+        text::{DAY_MS, decode},
+    },
+    store::{Labels, Retention, Tags},
 };
 
 /// Something that a condition compares, as far as it is known at the time of a check.
@@ -85,4 +95,236 @@ impl<'a> Attempt<'a> {
         let existing_tags = if self.action == Action::PutObject { Fact::Unknown } else { Fact::Absent };
         Self { existing_tags, new_labels: Fact::Known(labels), is_on_new_object: true, ..self }
     }
+}
+
+pub(super) const ANONYMOUS: &str = "Anonymous";
+const SIGNED: &str = "User";
+const IN_HEADER: &str = "REST-HEADER";
+const VERSION_2: &str = "AWS";
+const VERSION_4: &str = "AWS4-HMAC-SHA256";
+
+/// The values of a key. Only [`Key::NewTagKeys`] has several.
+pub(super) type Values<'a> = Fact<Vec<Cow<'a, str>>>;
+
+/// The type of a key's values, which decides the operators that can compare them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Kind {
+    Text,
+    Number,
+    /// Seconds since 1970.
+    Time,
+    Address,
+}
+
+/// What a condition compares.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Key {
+    /// A parameter of a listing.
+    Parameter(&'static str),
+    MaxKeys,
+    Header(&'static str),
+    /// A header of a feature that Star lacks. It is always absent, because the gateway refuses a request that has it.
+    RefusedHeader,
+    CopySource,
+    SecureTransport,
+    /// Only compared with [`ANONYMOUS`], because Star has no accounts or roles.
+    PrincipalType,
+    SourceIp,
+    Now,
+    VersionId,
+    AuthType,
+    SignatureVersion,
+    PayloadHash,
+    ExistingTag(String),
+    NewTag(String),
+    NewTagKeys,
+    LegalHold,
+    LockMode,
+    RetainUntil,
+    RetentionDays,
+}
+
+impl Key {
+    pub(super) fn parse(name: &str) -> Result<Self> {
+        // The case of a tag's key matters.
+        let (start, tag) = name.split_once('/').map_or((name, None), |(start, tag)| (start, Some(tag)));
+        let is_literal = |tag: &str| !tag.is_empty() && !tag.contains("${");
+        Ok(match (start.to_ascii_lowercase().as_str(), tag) {
+            ("aws:currenttime" | "aws:epochtime", None) => Self::Now,
+            ("aws:principaltype", None) => Self::PrincipalType,
+            ("aws:referer", None) => Self::Header("referer"),
+            ("aws:securetransport", None) => Self::SecureTransport,
+            ("aws:sourceip", None) => Self::SourceIp,
+            ("aws:useragent", None) => Self::Header("user-agent"),
+            ("s3:authtype", None) => Self::AuthType,
+            ("s3:delimiter", None) => Self::Parameter("delimiter"),
+            ("s3:existingobjecttag", Some(tag)) if is_literal(tag) => Self::ExistingTag(tag.to_owned()),
+            ("s3:max-keys", None) => Self::MaxKeys,
+            ("s3:object-lock-legal-hold", None) => Self::LegalHold,
+            ("s3:object-lock-mode", None) => Self::LockMode,
+            ("s3:object-lock-remaining-retention-days", None) => Self::RetentionDays,
+            ("s3:object-lock-retain-until-date", None) => Self::RetainUntil,
+            ("s3:prefix", None) => Self::Parameter("prefix"),
+            ("s3:requestobjecttag", Some(tag)) if is_literal(tag) => Self::NewTag(tag.to_owned()),
+            ("s3:requestobjecttagkeys", None) => Self::NewTagKeys,
+            ("s3:signatureversion", None) => Self::SignatureVersion,
+            ("s3:versionid", None) => Self::VersionId,
+            ("s3:x-amz-acl", None) => Self::Header("x-amz-acl"),
+            ("s3:x-amz-content-sha256", None) => Self::PayloadHash,
+            ("s3:x-amz-copy-source", None) => Self::CopySource,
+            ("s3:x-amz-metadata-directive", None) => Self::Header("x-amz-metadata-directive"),
+            (
+                "s3:x-amz-server-side-encryption"
+                | "s3:x-amz-server-side-encryption-aws-kms-key-id"
+                | "s3:x-amz-server-side-encryption-customer-algorithm",
+                None,
+            ) => Self::RefusedHeader,
+            ("s3:x-amz-storage-class", None) => Self::Header("x-amz-storage-class"),
+            _ => return Err(S3Error::unsupported(format_args!("the condition key {name:?}"))),
+        })
+    }
+
+    pub(super) fn kind(&self) -> Kind {
+        match self {
+            Self::MaxKeys | Self::RetentionDays => Kind::Number,
+            Self::Now | Self::RetainUntil => Kind::Time,
+            Self::SourceIp => Kind::Address,
+            _ => Kind::Text,
+        }
+    }
+
+    pub(super) fn is_existing_tag(&self) -> bool {
+        matches!(self, Self::ExistingTag(_))
+    }
+
+    pub(super) fn is_new_tag(&self) -> bool {
+        matches!(self, Self::NewTag(_) | Self::NewTagKeys)
+    }
+
+    /// Returns whether it is about the tags or the lock of a version, which the head of a request may not have.
+    pub(super) fn is_label(&self) -> bool {
+        self.is_existing_tag()
+            || self.is_new_tag()
+            || matches!(self, Self::LegalHold | Self::LockMode | Self::RetainUntil | Self::RetentionDays)
+    }
+
+    pub(super) fn values<'a>(&self, attempt: Attempt<'a>) -> Values<'a> {
+        let Attempt { key_id, action, request, new_labels, .. } = attempt;
+        let of_retention = |value: fn(Retention) -> String| new_labels.and_then(|it| one(it.retention.map(value)));
+        match self {
+            Self::Parameter(_) if !action.is_listing() => Fact::Absent,
+            // A listing without a prefix equals one with the empty prefix.
+            Self::Parameter("prefix") => one(request.parameter("prefix").or(Some(""))),
+            Self::Parameter(name) => one(request.parameter(name)),
+            Self::MaxKeys if matches!(action, Action::ListBucket | Action::ListBucketVersions) => {
+                let limit = request.number_parameter("max-keys");
+                limit.map_or(Fact::Unknown, |limit| one(limit.map(|limit| limit.to_string())))
+            }
+            Self::MaxKeys | Self::RefusedHeader => Fact::Absent,
+            // Only the start of a multipart upload has these headers, and that was checked.
+            Self::Header("x-amz-acl" | "x-amz-storage-class")
+                if action == Action::PutObject && request.parameter("uploadId").is_some() =>
+            {
+                Fact::Deferred
+            }
+            Self::Header(name) => one(request.header(name)),
+            Self::CopySource => one(copy_source(attempt)),
+            Self::SecureTransport => one(Some(if request.is_secure { "true" } else { "false" })),
+            Self::PrincipalType => one(Some(if key_id.is_some() { SIGNED } else { ANONYMOUS })),
+            Self::SourceIp => request.client_ip.map_or(Fact::Unknown, |address| one(Some(address.to_string()))),
+            Self::Now => one(Some((Clock.unix_ms() / 1000).to_string())),
+            Self::VersionId => one(attempt.version_id),
+            Self::AuthType => one(signature(attempt).map(|signature| signature.place)),
+            Self::SignatureVersion => one(signature(attempt).map(|signature| signature.version)),
+            // The holder of a URL or of a form chooses the body, whatever hash it sends along.
+            Self::PayloadHash if signature(attempt).is_some_and(|signature| signature.place != IN_HEADER) => {
+                one(Some(UNSIGNED_PAYLOAD))
+            }
+            Self::PayloadHash => one(request.header(PAYLOAD_HEADER)),
+            Self::ExistingTag(name) => attempt.existing_tags.and_then(|tags| one(tags.get(name))),
+            Self::NewTag(name) => new_labels.and_then(|labels| one(labels.tags.get(name))),
+            Self::NewTagKeys => new_labels.and_then(|labels| Fact::Known(labels.tags.keys().map(Cow::from).collect())),
+            Self::LegalHold => {
+                new_labels.and_then(|labels| one(labels.legal_hold.map(|is_on| if is_on { "ON" } else { "OFF" })))
+            }
+            Self::LockMode => of_retention(|retention| retention.mode.name().to_owned()),
+            Self::RetainUntil => of_retention(|retention| (retention.until_ms / 1000).to_string()),
+            Self::RetentionDays => {
+                of_retention(|it| it.until_ms.saturating_sub(Clock.unix_ms()).div_ceil(DAY_MS).to_string())
+            }
+        }
+    }
+
+    /// Returns whether the request itself lacks it, although it may have a value: a part has the tags of its upload, for example.
+    pub(super) fn is_implied(&self, Attempt { action, request, .. }: Attempt<'_>) -> bool {
+        let header = match self {
+            Self::Parameter("prefix") => return request.parameter("prefix").is_none(),
+            Self::Header(name) => *name,
+            Self::NewTag(_) | Self::NewTagKeys => "x-amz-tagging",
+            Self::LegalHold => "x-amz-object-lock-legal-hold",
+            Self::LockMode => "x-amz-object-lock-mode",
+            Self::RetainUntil | Self::RetentionDays => "x-amz-object-lock-retain-until-date",
+            _ => return false,
+        };
+        action == Action::PutObject && request.header(header).is_none()
+    }
+
+    /// Returns its values in a request of the native protocol, which has TLS, and neither headers nor tags.
+    pub(super) fn native_values(&self) -> Values<'static> {
+        match self {
+            // A deny rule has no conditions.
+            Self::Parameter(_)
+            | Self::MaxKeys
+            | Self::SourceIp
+            | Self::Now
+            | Self::VersionId
+            | Self::ExistingTag(_) => Fact::Unknown,
+            Self::Header(_)
+            | Self::RefusedHeader
+            | Self::CopySource
+            | Self::AuthType
+            | Self::SignatureVersion
+            | Self::PayloadHash
+            | Self::NewTag(_)
+            | Self::NewTagKeys
+            | Self::LegalHold
+            | Self::LockMode
+            | Self::RetainUntil
+            | Self::RetentionDays => Fact::Absent,
+            Self::SecureTransport => one(Some("true")),
+            Self::PrincipalType => one(Some(SIGNED)),
+        }
+    }
+}
+
+fn one<'a>(value: Option<impl Into<Cow<'a, str>>>) -> Values<'a> {
+    value.map_or(Fact::Absent, |value| Fact::Known(vec![value.into()]))
+}
+
+fn copy_source(Attempt { request, .. }: Attempt<'_>) -> Option<String> {
+    let text = request.header("x-amz-copy-source").filter(|_| request.method == Method::PUT)?;
+    let source = decode(text.rsplit_once("?versionId=").map_or(text, |(path, _)| path)).ok()?;
+    let (bucket, key) = source.strip_prefix('/').unwrap_or(&source).split_once('/')?;
+    Some(format!("{bucket}/{}", request.stored_key(key)))
+}
+
+/// How a request is signed, in the words of Amazon's conditions.
+struct Signature {
+    place: &'static str,
+    version: &'static str,
+}
+
+/// Returns `None` for an anonymous request, and for one that a program such as the console makes for its user.
+fn signature(Attempt { key_id, request, .. }: Attempt<'_>) -> Option<Signature> {
+    key_id?;
+    let is_form = request.method == Method::POST && request.key.is_empty() && request.parameter("delete").is_none();
+    let (place, is_version_4) = if is_form {
+        ("POST", request.header("x-amz-credential").is_some())
+    } else if let Some(authorization) = request.header("authorization") {
+        (IN_HEADER, authorization.starts_with(VERSION_4))
+    } else {
+        request.parameter("X-Amz-Signature").or(request.parameter("Signature"))?;
+        ("REST-QUERY-STRING", request.parameter("X-Amz-Signature").is_some())
+    };
+    Some(Signature { place, version: if is_version_4 { VERSION_4 } else { VERSION_2 } })
 }

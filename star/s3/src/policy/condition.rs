@@ -10,9 +10,8 @@ use star_core::{planted::is_planted, security::Pattern};
 
 use super::{
     Attempt, Effect, Fact,
-    json::Json,
-    key::{ANONYMOUS, Key, Kind, Values},
-    parse::{malformed, pattern},
+    attempt::{ANONYMOUS, Key, Kind, Values},
+    parse::{Json, malformed, pattern},
 };
 use crate::{
     Network,

@@ -3,9 +3,6 @@
 mod action;
 mod attempt;
 mod condition;
-mod json;
-mod key;
-mod other_actions;
 mod parse;
 #[cfg(test)]
 mod tests;

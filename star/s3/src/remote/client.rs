@@ -1,4 +1,4 @@
-//! Signs and sends requests. It retries, and follows a bucket into its region.
+//! Signs and sends requests. It retries with exponential backoff, and follows a bucket into its region.
 
 use std::{cell::RefCell, collections::BTreeMap, path::Path, time::Duration};
 
@@ -7,11 +7,14 @@ use hyper::{HeaderMap, Uri, http::uri::Authority};
 use star_core::{
     Clock,
     security::{Rights, Secret},
+    session::random_number,
 };
+use tokio::time::{Instant, sleep};
 use tokio_rustls::TlsConnector;
 
 use super::{
-    Element, FailedAttempt, Method, Request, RequestError, Response, Result, Retries, header, pool::Pool, tls,
+    Element, Method, Request, RequestError, Response, Result, header,
+    pool::{self, Pool},
 };
 use crate::{
     AccessKey,
@@ -40,7 +43,7 @@ impl Endpoint {
             return Err(RequestError::InvalidUrl);
         }
         let tls = match url.scheme_str() {
-            Some("https") => Some(tls::connector(ca_file)?),
+            Some("https") => Some(pool::connector(ca_file)?),
             Some("http") => None,
             _ => return Err(RequestError::InvalidUrl),
         };
@@ -207,6 +210,53 @@ impl Client {
         let response = self.pool.send(method, &host, &target, &headers, content.clone()).await?;
         (self.options.on_response)(&response.headers);
         Ok(response)
+    }
+}
+
+const PAUSE_MS_MAX: u64 = 5000;
+
+/// What decides whether a request is sent again.
+#[derive(Debug)]
+pub struct FailedAttempt<'a> {
+    /// Why the attempt has failed.
+    pub error: &'a RequestError,
+    /// The first attempt has number 1.
+    pub number: u32,
+    /// The time since the first attempt has failed.
+    pub elapsed: Duration,
+    /// Whether the client has ever had a connection.
+    pub has_connected: bool,
+    /// Whether the server has responded since the client last gave up on a request for lack of a response.
+    pub has_responded: bool,
+}
+
+/// The failed attempts of one request.
+#[derive(Debug, Default)]
+pub struct Retries {
+    count: u32,
+    first_failure: Option<Instant>,
+}
+
+impl Retries {
+    /// Waits before the next attempt, or returns the error.
+    pub async fn wait(&mut self, client: &Client, error: RequestError) -> Result<()> {
+        self.count += 1;
+        let attempt = FailedAttempt {
+            error: &error,
+            number: self.count,
+            elapsed: self.first_failure.get_or_insert_with(Instant::now).elapsed(),
+            has_connected: client.pool.has_connected.get(),
+            has_responded: client.pool.has_responded.get(),
+        };
+        if !(client.options.may_retry)(&attempt) {
+            if matches!(error, RequestError::Unreachable { .. } | RequestError::Interrupted(_)) {
+                client.pool.has_responded.set(false);
+            }
+            return Err(error);
+        }
+        let longest_ms = (25_u64 << self.count.min(16)).min(PAUSE_MS_MAX);
+        sleep(Duration::from_millis(longest_ms / 2 + random_number() % (longest_ms / 2))).await;
+        Ok(())
     }
 }
 

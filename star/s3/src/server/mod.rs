@@ -1,7 +1,6 @@
 //! Starts, checks and stops a gateway's threads.
 
 mod budget;
-mod lifetime;
 pub(crate) mod metrics;
 pub(crate) mod starting;
 mod tls;

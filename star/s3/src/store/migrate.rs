@@ -20,8 +20,7 @@ use super::{
     Bucket, Cluster, Entry, FormatTwo, History, Name, Ownership, Position, Restriction, decode, encode,
     history::{
         has_revision,
-        index::{Head, Intent, alias_key},
-        inline::Inline,
+        index::{Head, Inline, Intent, alias_key},
     },
     statements,
 };

@@ -4,10 +4,7 @@ use star::StarCluster;
 use star_client::Condition;
 
 use super::{
-    history::{
-        index::{Head, IndexRecord},
-        inline::Inline,
-    },
+    history::index::{Head, IndexRecord, Inline},
     *,
 };
 use crate::{

@@ -7,23 +7,22 @@ use star_core::{StarId, Version, object::is_system};
 use star_s3::restore::{Role, classify, content_of_copy, is_match, is_selected, record_prefixes};
 
 use super::{
-    BackupEvent,
-    cluster::{Cluster, Stall},
+    BackupEvent, Cluster, Session, Stall,
     known::Known,
-    session::Session,
     values::{EarlierBlobs, ValueCopy},
 };
 use crate::{
     Flaw,
     backup::{
+        Listing,
         copier::{READ_ATTEMPTS, damage_reason, unread_reason},
-        listing::{Listing, is_listed, probe_stars},
+        is_listed, probe_stars,
     },
     fetch::{self, Fetcher},
     repository::{
         RepositoryError, Result,
         format::{Content, Entry, Header, Note, PackId, RunRecord, Segment, Totals},
-        manifest_writer::ManifestWriter,
+        manifest::ManifestWriter,
         packs::Packs,
     },
 };

@@ -4,7 +4,7 @@ use redb::{Database, ReadableTable, Table, TableDefinition, backends::FileBacken
 use serde::{Serialize, de::DeserializeOwned};
 use star_core::{KeyRef, object::ObjectInfo, planted::is_planted};
 
-use super::{BackupEvent, session::Session};
+use super::{BackupEvent, Session};
 use crate::repository::{
     Repository, RepositoryError, Result, RunId,
     error::unless_removed,

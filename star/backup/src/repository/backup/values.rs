@@ -9,11 +9,7 @@ use star_core::{
     object::Run,
 };
 
-use super::{
-    cluster::{Cluster, Stall},
-    known::Known,
-    session::Session,
-};
+use super::{Cluster, Session, Stall, known::Known};
 use crate::repository::{
     Result,
     format::{BLOB_BYTES, Blob, ChunkPlace, Content, Digest, Extent, Note},

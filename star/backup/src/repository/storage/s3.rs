@@ -1,20 +1,29 @@
 //! A repository on an S3 server.
+//!
+//! A thread of its own runs the S3 client. Callers wait on a channel, so it does not matter whether they are inside a runtime.
+//!
+//! A doubtful page of `ListObjectsV2` is an error, because a prune trusts a listing to be complete.
 
-mod download;
-mod failure;
-mod listing;
-mod worker;
-
-use std::{collections::BTreeSet, fmt, ops::Range, path::PathBuf, time::Duration};
-
-use bytes::Bytes;
-use parking_lot::Mutex;
-use star_core::security::Secret;
-use star_s3::remote::{
-    Client, ClientOptions, Content, DEFAULT_REGION, Endpoint, Request, RequestError, SigningKey, Writer,
+use std::{
+    cell::Cell, collections::BTreeSet, fmt, io, ops::Range, path::PathBuf, rc::Rc, sync::mpsc::sync_channel, thread,
+    time::Duration,
 };
 
-use self::{listing::Page, worker::Worker};
+use bytes::Bytes;
+use chrono::DateTime;
+use parking_lot::Mutex;
+use star_core::{Clock, Time, security::Secret};
+use star_s3::remote::{
+    Client, ClientOptions, Content, DEFAULT_REGION, Element, Endpoint, FailedAttempt, Request, RequestError, Response,
+    Retries, SigningKey, Writer, decode_key, expect_root, header, is_true, parse_xml,
+};
+use tokio::{
+    runtime,
+    sync::mpsc::{UnboundedSender, unbounded_channel},
+    task::{LocalSet, spawn_local},
+};
+use xxhash_rust::xxh3::xxh3_64;
+
 use super::{FileInfo, Storage, StorageError};
 use crate::repository::names::KEYS;
 
@@ -72,7 +81,7 @@ impl S3Storage {
     pub fn new(options: S3Options) -> Result<Self, StorageError> {
         let S3Options { url, key_id, secret, session_token, region, ca_file, on_wait } = options;
         // An invalid URL may contain a secret.
-        let invalid = |error| StorageError(format!("cannot use the repository: {}", failure::explain(&error)));
+        let invalid = |error| StorageError(format!("cannot use the repository: {}", explain_failure(&error)));
         let location = url.trim_end_matches('/');
         let [server, bucket, prefix] = split_url(location).ok_or(RequestError::InvalidUrl).map_err(invalid)?;
         let endpoint = Endpoint::new(server, ca_file.as_deref()).map_err(invalid)?;
@@ -80,7 +89,7 @@ impl S3Storage {
         let region = region.unwrap_or_else(|| endpoint.region().unwrap_or(DEFAULT_REGION).to_owned());
         let session_token = session_token.filter(|token| !token.is_empty()).map(Secret::new);
         let key = SigningKey { id: key_id, secret: Secret::new(secret), session_token };
-        let may_retry = failure::retry_rule(location.to_owned(), on_wait);
+        let may_retry = retry_rule(location.to_owned(), on_wait);
         let worker = Worker::start(move || {
             let options = ClientOptions {
                 key,
@@ -125,7 +134,7 @@ impl S3Storage {
 
     fn failed(&self, action: &str, name: &str, error: &RequestError) -> StorageError {
         let slash = if name.is_empty() { "" } else { "/" };
-        StorageError(format!("cannot {action} {}{slash}{name}: {}", self.location, failure::explain(error)))
+        StorageError(format!("cannot {action} {}{slash}{name}: {}", self.location, explain_failure(error)))
     }
 
     fn page(&self, prefix: &str, token: Option<&str>) -> Result<Page, RequestError> {
@@ -140,7 +149,7 @@ impl S3Storage {
     }
 
     fn read(&self, name: &str, range: Range<u64>) -> Result<Option<Bytes>, RequestError> {
-        self.call(name, async move |writer, bucket, key| download::read(&writer.client, bucket, key, range).await)
+        self.call(name, async move |writer, bucket, key| download(&writer.client, bucket, key, range).await)
     }
 
     fn is_unlisted(&self, name: &str) -> bool {
@@ -204,5 +213,253 @@ impl Storage for S3Storage {
     fn delete(&self, name: &str) -> Result<(), StorageError> {
         let deleted = self.call(name, async |writer, bucket, key| writer.delete(bucket, key).await);
         deleted.map_err(|error| self.failed("remove", name, &error))
+    }
+}
+
+/// Servers parse offsets as signed numbers.
+const OFFSET_MAX: u64 = i64::MAX as u64 - 1;
+/// The most memory that is reserved on a server's word.
+const RESERVED_BYTES_MAX: u64 = 256 << 20;
+
+/// Returns the part of an object that lies in `range`; `None` only if S3 itself says that there is no such object.
+async fn download(client: &Client, bucket: &str, key: &str, range: Range<u64>) -> Result<Option<Bytes>, RequestError> {
+    let first = range.start.min(OFFSET_MAX);
+    // HTTP has no empty range.
+    let last = range.end.saturating_sub(1).clamp(first, OFFSET_MAX);
+    let request = Request::object(bucket, key).header("range", format!("bytes={first}-{last}"));
+    let mut retries = Retries::default();
+    loop {
+        let response = match client.send(&request).await {
+            Err(error) if error.refusal() == (404, "NoSuchKey") => return Ok(None),
+            Err(error) if error.refusal() == (416, "InvalidRange") => return Ok(Some(Bytes::new())),
+            response => response?,
+        };
+        match receive(response, first..last + 1).await {
+            Ok(_) if range.is_empty() => return Ok(Some(Bytes::new())),
+            Ok(bytes) => return Ok(Some(bytes.into())),
+            Err(error) => retries.wait(client, error).await?,
+        }
+    }
+}
+
+/// Returns the offsets in the object that the response contains, if they include all of `wanted` that exists.
+fn offsets_of(response: &Response, wanted: &Range<u64>) -> Option<Range<u64>> {
+    if response.status == 200 {
+        // A server may ignore the range.
+        return Some(0..header(&response.headers, "content-length").parse().ok()?);
+    }
+    let (offsets, size) = header(&response.headers, "content-range").strip_prefix("bytes ")?.split_once('/')?;
+    let size: u64 = size.parse().ok()?;
+    if size == 0 {
+        return Some(0..0);
+    }
+    let (first, last) = offsets.split_once('-')?;
+    let offsets = first.parse::<u64>().ok()?..last.parse::<u64>().ok()?.checked_add(1)?;
+    (offsets.start <= wanted.start && offsets.end >= wanted.end.min(size)).then_some(offsets)
+}
+
+/// Fails rather than returning other or fewer bytes, which would count as damage of the repository.
+async fn receive(mut response: Response, wanted: Range<u64>) -> Result<Vec<u8>, RequestError> {
+    let has_etag = !header(&response.headers, "etag").is_empty();
+    let Some(sent) = offsets_of(&response, &wanted).filter(|_| has_etag) else {
+        return Err(RequestError::Invalid("it lacks an ETag, a length or the requested range".to_owned()));
+    };
+    let length = wanted.end.min(sent.end).saturating_sub(wanted.start);
+    let mut bytes = Vec::with_capacity(length.min(RESERVED_BYTES_MAX) as usize);
+    let mut offset = sent.start;
+    // Reading to the end keeps the connection usable.
+    while offset <= wanted.end
+        && let Some(piece) = response.next().await?
+    {
+        let within = |at: u64| at.saturating_sub(offset).min(piece.len() as u64) as usize;
+        bytes.extend_from_slice(&piece[within(wanted.start)..within(wanted.end)]);
+        offset += piece.len() as u64;
+    }
+    if bytes.len() as u64 != length {
+        return Err(RequestError::Interrupted(format!("it sent {} of {length} bytes", bytes.len())));
+    }
+    Ok(bytes)
+}
+
+/// Enough for a restart of the server. It is below the time after which a prune takes a silent backup for abandoned.
+const RETRY_PERIOD: Duration = Duration::from_secs(300);
+/// A server gives this error for a damaged object, too.
+const INTERNAL_ERRORS_MAX: u32 = 8;
+/// How long a request fails before that is reported, and the least time between two reports.
+const REPORT_AFTER: Duration = Duration::from_secs(3);
+const REPORT_EVERY: Duration = Duration::from_secs(60);
+
+/// Returns whether the server's disks or the bucket's quota are exhausted. Servers have no common code for that.
+fn is_full(error: &RequestError) -> bool {
+    let RequestError::Refused { status, code, message } = error else { return false };
+    let names_quota = [code, message].iter().any(|text| text.to_ascii_lowercase().contains("quota"));
+    // Star's gateway responds with `SlowDown`, and names the cause in the message.
+    *status == 507
+        || code == "XMinioStorageFull"
+        || message.contains("NO_SPACE")
+        || [400, 403].contains(status) && names_quota
+}
+
+/// Returns the rule for retries. It tells `on_wait` why the repository at `location` is slow.
+fn retry_rule(location: String, on_wait: fn(&str)) -> impl Fn(&FailedAttempt<'_>) -> bool {
+    let reported = Cell::new(None::<Time>);
+    move |attempt| {
+        let retries = may_retry(attempt);
+        let is_due = reported.get().is_none_or(|last| Clock.now().since(last) >= REPORT_EVERY);
+        if retries && attempt.elapsed >= REPORT_AFTER && is_due {
+            reported.set(Some(Clock.now()));
+            let seconds = RETRY_PERIOD.saturating_sub(attempt.elapsed).as_secs();
+            on_wait(&format!("waiting up to {seconds} s for {location}: {}", explain_failure(attempt.error)));
+        }
+        retries
+    }
+}
+
+fn may_retry(attempt: &FailedAttempt<'_>) -> bool {
+    let error = attempt.error;
+    // Proxies use 520 and above if they cannot reach the server.
+    let is_transient = error.is_transient()
+        || matches!(
+            error.refusal(),
+            (520.., _) | (_, "OperationAborted" | "ConditionalRequestConflict" | "IncompleteBody")
+        );
+    let has_time = if attempt.has_responded { attempt.elapsed < RETRY_PERIOD } else { attempt.number == 1 };
+    let seems_lasting = error.refusal() == (500, "InternalError") && attempt.number >= INTERNAL_ERRORS_MAX;
+    is_transient && has_time && !is_full(error) && !seems_lasting
+}
+
+fn advice(error: &RequestError) -> &'static str {
+    match error.refusal() {
+        _ if is_full(error) => "The target is full: add space, raise the quota, or remove runs with `star repo prune`",
+        (_, "InvalidAccessKeyId" | "SignatureDoesNotMatch") => "Check AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY",
+        (_, "ExpiredToken" | "InvalidToken" | "InvalidTokenId") => {
+            "Check AWS_SESSION_TOKEN, or get a new temporary key"
+        }
+        (_, "RequestTimeTooSkewed") => "Correct the clock of this machine or of the server",
+        (_, "NoSuchBucket") => "Check the bucket's name, or create a repository with `star repo init`",
+        (_, "AuthorizationHeaderMalformed") | (301 | 307, _) => "Check the URL and AWS_REGION",
+        (500.., _) => "Check the server, and run the command again",
+        (_, "") => "Check the URL, its port, and whether the server uses HTTP or HTTPS",
+        (403, _) => {
+            "Check the key and its rights. A backup lists, reads and adds objects, and a prune also deletes them"
+        }
+        _ => "Check the URL and the bucket's settings",
+    }
+}
+
+/// Returns the cause and the next step.
+fn explain_failure(error: &RequestError) -> String {
+    match error {
+        RequestError::InvalidUrl => {
+            "its URL must be http://HOST[:PORT]/BUCKET[/PREFIX] or https://HOST[:PORT]/BUCKET[/PREFIX], without a key or a query"
+                .to_owned()
+        }
+        RequestError::InvalidCredentials => {
+            "AWS_ACCESS_KEY_ID, AWS_SESSION_TOKEN or AWS_REGION has characters that a header cannot have".to_owned()
+        }
+        RequestError::Certificates { path, reason } => {
+            format!("cannot read certificates from {}: {reason}. Check --repo-ca-cert and AWS_CA_BUNDLE", path.display())
+        }
+        RequestError::Unreachable { address, reason } => {
+            format!("cannot connect to {address}: {reason}. Check the URL, and that the server runs")
+        }
+        RequestError::Tls(reason) => {
+            format!("TLS failed: {reason}. Check that the server uses HTTPS, and name a private CA with --repo-ca-cert")
+        }
+        RequestError::Interrupted(reason) => {
+            format!("the connection failed: {reason}. Check the network, and whether the server uses HTTP or HTTPS")
+        }
+        RequestError::Refused { status, code, message } => {
+            let texts = [code.as_str(), message.trim_end_matches('.')].into_iter().filter(|text| !text.is_empty());
+            let detail: String = texts.flat_map(|text| [": ", text]).collect();
+            format!("the server responded with status {status}{detail}. {}", advice(error))
+        }
+        RequestError::Invalid(reason) => format!("the response is not that of an S3 server: {reason}"),
+    }
+}
+
+struct Page {
+    files: Vec<FileInfo>,
+    /// The token of the next page.
+    next: Option<String>,
+}
+
+fn invalid(why: &str) -> RequestError {
+    RequestError::Invalid(format!("a listing {why}"))
+}
+
+fn parse_row(page: &Element, row: &Element, root: &str, prefix: &str) -> Result<FileInfo, RequestError> {
+    let required = |name| row.text_of(name).ok_or_else(|| invalid(&format!("lacks {name}")));
+    let key = decode_key(page, required("Key")?)?;
+    let name = key.strip_prefix(root).filter(|name| name.starts_with(prefix));
+    let name = name.ok_or_else(|| invalid("has a key outside its prefix"))?.to_owned();
+    let size: u64 = required("Size")?.parse().map_err(|_| invalid("has an invalid size"))?;
+    let time = DateTime::parse_from_rfc3339(required("LastModified")?).map_err(|_| invalid("has an invalid time"))?;
+    let modified_ms = time.timestamp_millis().max(0) as u64;
+    let etag = row.text_of("ETag").unwrap_or_default();
+    Ok(FileInfo { name, size, modified_ms, stamp: xxh3_64(format!("{modified_ms} {size} {etag}").as_bytes()) })
+}
+
+impl Page {
+    /// Parses the response to a request with `token`, for the names that start with `prefix` below the key prefix `root`.
+    fn parse(body: &[u8], root: &str, prefix: &str, token: Option<&str>) -> Result<Self, RequestError> {
+        let page = expect_root(parse_xml(body)?, &["ListBucketResult"])?;
+        if page.all("CommonPrefixes").any(|common| common.child("Prefix").is_some()) {
+            return Err(invalid("has common prefixes instead of their keys"));
+        }
+        let rows = page.all("Contents").map(|row| parse_row(&page, row, root, prefix));
+        let mut files = rows.collect::<Result<Vec<_>, _>>()?;
+        // Consoles create an empty object for a folder.
+        files.retain(|file| file.size > 0 || !(file.name.is_empty() || file.name.ends_with('/')));
+        let next = page.text_of("NextContinuationToken").filter(|next| !next.is_empty());
+        let is_truncated = is_true(&page, "IsTruncated") || page.child("IsTruncated").is_none() && next.is_some();
+        if is_truncated && (next.is_none() || next == token) {
+            return Err(invalid("is truncated, but names no further page"));
+        }
+        Ok(Self { files, next: next.filter(|_| is_truncated).map(str::to_owned) })
+    }
+}
+
+type Job = Box<dyn FnOnce(Rc<Writer>) + Send>;
+
+/// The thread ends when this is dropped.
+#[derive(Debug)]
+struct Worker {
+    jobs: UnboundedSender<Job>,
+}
+
+impl Worker {
+    fn start(new_writer: impl FnOnce() -> Writer + Send + 'static) -> io::Result<Self> {
+        let (jobs, mut queue) = unbounded_channel::<Job>();
+        let (report, started) = sync_channel(1);
+        thread::Builder::new().name("repository-s3".to_owned()).spawn(move || {
+            // The runtime is built here, because dropping it inside another one panics.
+            match runtime::Builder::new_current_thread().enable_all().build() {
+                Ok(runtime) => {
+                    report.send(Ok(())).ok();
+                    LocalSet::new().block_on(&runtime, async {
+                        let writer = Rc::new(new_writer());
+                        while let Some(job) = queue.recv().await {
+                            job(Rc::clone(&writer));
+                        }
+                    });
+                }
+                Err(error) => drop(report.send(Err(error))),
+            }
+        })?;
+        started.recv().map_err(io::Error::other)??;
+        Ok(Self { jobs })
+    }
+
+    /// Runs `job` concurrently with those of other callers, and waits for its result.
+    fn run<T: Send + 'static>(&self, job: impl AsyncFnOnce(&Writer) -> T + Send + 'static) -> T {
+        let (reply, result) = sync_channel(1);
+        let job: Job = Box::new(move |writer| {
+            spawn_local(async move {
+                reply.send(job(&writer).await).ok();
+            });
+        });
+        self.jobs.send(job).ok();
+        result.recv().expect("the S3 client does not panic")
     }
 }

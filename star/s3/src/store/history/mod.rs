@@ -5,7 +5,6 @@
 
 mod change;
 pub(super) mod index;
-pub(super) mod inline;
 mod publish;
 pub(super) mod removals;
 

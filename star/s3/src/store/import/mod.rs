@@ -3,20 +3,16 @@
 mod compare;
 pub(super) mod copied;
 mod description;
-mod digest;
-mod origin;
 
 use std::{collections::BTreeSet, rc::Rc};
 
 use star_client::{ClientError, Condition, ObjectWriter, Staged, StarClient, WriteOptions};
 use star_core::planted::is_planted;
 
-pub(crate) use self::origin::Origin;
+pub(crate) use self::compare::Origin;
 pub use self::{
-    compare::{Comparison, Cursor, Slot, State, Version},
-    description::Description,
-    digest::{Digest, Digester},
-    origin::{SourceId, fingerprint},
+    compare::{Comparison, Cursor, Slot, SourceId, State, Version, fingerprint},
+    description::{Description, Digest, Digester},
 };
 use self::{
     compare::{assign_positions, keep_place_of_null},
