@@ -115,9 +115,3 @@ impl Default for Settings {
 pub async fn create_bucket(client: &StarClient, name: &str) -> Result<(), S3Error> {
     store::Store::new(client.clone()).buckets().create(name, None, false, true).await.map(drop)
 }
-
-/// Returns the names of all buckets.
-pub async fn bucket_names(client: &StarClient) -> Result<Vec<String>, S3Error> {
-    let buckets = store::Store::new(client.clone()).buckets().all().await?;
-    Ok(buckets.iter().map(|bucket| bucket.name.clone()).collect())
-}

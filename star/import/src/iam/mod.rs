@@ -8,7 +8,7 @@ mod conditions;
 mod export;
 mod policy;
 mod resources;
-mod statement;
+pub(crate) mod statement;
 
 use std::collections::{BTreeMap, BTreeSet};
 

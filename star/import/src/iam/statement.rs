@@ -107,7 +107,8 @@ pub(super) fn is_unlimited(policy: &[&Statement]) -> bool {
         && unconditional().any(|statement| statement.lists("s3:*") && has_all_resources(&statement.resources))
 }
 
-fn items(value: &Value) -> &[Value] {
+/// Returns the items of a policy's field, which may be a list, a single value or absent.
+pub(crate) fn items(value: &Value) -> &[Value] {
     match value {
         Value::Array(items) => items,
         Value::Null => &[],

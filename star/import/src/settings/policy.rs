@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 use star_core::security::Pattern;
 
 use super::document::canonical_json;
+use crate::iam::statement::items;
 
 const GET: &str = "s3:GetObject";
 const GET_VERSION: &str = "s3:GetObjectVersion";
@@ -28,14 +29,6 @@ pub(super) struct Translation {
     pub(super) denied_users: Vec<String>,
     /// The allowed actions that have an effect only in Star.
     pub(super) ignored_actions: Vec<String>,
-}
-
-fn items(value: &Value) -> &[Value] {
-    match value {
-        Value::Array(items) => items,
-        Value::Null => &[],
-        _ => std::slice::from_ref(value),
-    }
 }
 
 fn texts(value: &Value) -> impl Iterator<Item = &str> {

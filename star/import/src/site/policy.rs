@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 use star_core::bounded::{self, json::DOCUMENT_VALUES_MAX};
 
 use super::{FileError, Inputs, Result, reader::Node};
-use crate::settings::canonical_json;
+use crate::{iam::statement::items, settings::canonical_json};
 
 /// Returns the JSON of `policy`, or of the file in `policy_file`, without white space.
 ///
@@ -48,11 +48,9 @@ pub(super) fn to_value(text: &str) -> Value {
 
 /// Returns the statements of a policy, or of a list of policies.
 pub(super) fn statements(policy: &Value) -> Vec<&Value> {
-    match (policy, &policy["Statement"]) {
-        (Value::Array(policies), _) => policies.iter().flat_map(statements).collect(),
-        (_, Value::Array(items)) => items.iter().collect(),
-        (_, Value::Null) => Vec::new(),
-        (_, only) => vec![only],
+    match policy {
+        Value::Array(policies) => policies.iter().flat_map(statements).collect(),
+        _ => items(&policy["Statement"]).iter().collect(),
     }
 }
 
