@@ -19,7 +19,7 @@ use star_core::{
     time::Time,
 };
 
-use super::{
+use crate::{
     catch_up::{CopyPace, LargePartQueue},
     commit_order::Barriers,
     commit_progress::CommitProgress,
@@ -28,6 +28,7 @@ use super::{
     journal::Journal,
     message::{Message, Operation, WriteHead},
     objects::WallClock,
+    order::Order,
     overload::OverloadDetector,
     peer_batch::PeerBatches,
     probes::Probes,
@@ -196,13 +197,14 @@ impl<'a, I: Io> Context<'a, I> {
 
     /// Returns what a part of a replica may read. The replica's fields are separate arguments, so that the part can be borrowed too.
     #[inline]
-    pub(crate) fn facts<'f>(&'f self, star: StarId, view: &'f View, committed: Seq) -> Facts<'f, I::Store> {
+    pub(crate) fn facts<'f>(&'f self, view: &'f View, order: &Order) -> Facts<'f, I::Store> {
+        let (star, committed) = (view.star, order.committed());
         Facts { now: self.now, config: self.config, store: self.store, shared: self.shared, star, view, committed }
     }
 
     /// Returns what may be read of a replica that is not borrowed otherwise.
     pub(crate) fn facts_of<'f>(&'f self, replica: &'f Replica) -> Facts<'f, I::Store> {
-        self.facts(replica.star, &replica.view, replica.order.committed())
+        self.facts(&replica.view, &replica.order)
     }
 
     /// Whether this server may answer reads now.

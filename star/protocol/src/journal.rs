@@ -7,28 +7,27 @@
 //! A restarted server never acts in an epoch of an earlier incarnation. Its replicas recover with views that have no members, and wait for
 //! epochs that begin with the new incarnation. `DESIGN/recovery.md` explains why that is safe.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, fmt, time::Duration};
 
 use star_core::{
     ClusterState,
-    ids::{Incarnation, ServerId, StarId},
+    ids::{Incarnation, ServerId, StarId, Version},
+    key::Key,
     message::ResponseBody,
     protocol::{Effects, Token},
-    store::{REFERENCED_BYTES_MIN, Store},
+    store::{Commit, Modified, REFERENCED_BYTES_MIN, Store, StoredEncoding, ValueRef},
     time::Time,
 };
 
 pub use self::{
     bug::{JournalBug, MergeBug},
     damaged_snapshot::{SnapshotObject, SnapshotPart},
-    error::RecoverError,
     recover::Recovered,
 };
 pub(crate) use self::{
     damaged_snapshot::{DamagedSnapshot, salvage_snapshot},
     position::Position,
     recover::Recovery,
-    references::{CopiedValues, publish_reference},
     salvaged_entries::{Path, SalvagedEntries, SalvagedEntry},
     shard::{Attachment, ShardJournal},
     snapshot::{State, start_snapshot},
@@ -41,7 +40,7 @@ use self::{
 use crate::{
     config::NodeConfig,
     context::{Context, Io},
-    message::{Message, Stamp},
+    message::{Changed, Content, Message, Stamp},
     record::{encode, fits},
     replica::Replica,
     uncommitted_writes::Buffered,
@@ -222,15 +221,71 @@ impl Effects<Message> for NoEffects {
     fn reply(&mut self, _token: Token, _body: &ResponseBody, _value: &[u8]) {}
 }
 
+/// The referenced values of a catch-up reply, by the index of their objects.
+///
+/// Records reference large values instead of containing them. The store writes such a value once, to its value log. A replay publishes
+/// the values of committed writes without reading them. It reads only those of uncommitted writes.
+pub(crate) type CopiedValues = BTreeMap<u32, ValueRef>;
+
+/// Writes the large values of an applied catch-up reply to the value log, and returns their references.
+fn log_copied(store: &mut impl Store, objects: &[Changed]) -> CopiedValues {
+    let is_large = |content| matches!(content, Content::Value { bytes } if bytes as usize >= REFERENCED_BYTES_MIN);
+    let large = (0..).zip(objects).filter(|(_, changed)| changed.object.is_some_and(|object| is_large(object.content)));
+    large.filter_map(|(index, changed)| Some((index, store.log_object(&changed.key)?))).collect()
+}
+
+/// Publishes an object whose value is in the value log. Returns false if the store has no space for it.
+pub(crate) fn publish_reference(
+    store: &mut impl Store,
+    key: &Key,
+    written: (Version, Modified),
+    encoding: StoredEncoding,
+    reference: &ValueRef,
+) -> bool {
+    let place = store.place_reference(key, encoding, reference);
+    place.map(|place| store.publish(Commit { modified: written.1, ..Commit::new(key, place, written.0) })).is_ok()
+}
+
+/// The reason why a server cannot be recovered from its journal. The message refers to the journal as "it".
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RecoverError {
+    /// A record is truncated, or cannot be decoded. The text says what is wrong with it.
+    Damaged(String),
+    /// The log continues a snapshot of this star that no longer exists.
+    SnapshotMissing(StarId),
+    /// The journal is intact, but its objects do not fit. Retry with a larger store.
+    StoreTooSmall,
+    /// The journal has more stars than this number, which is the configured one.
+    TooFewStars(usize),
+    /// A value file cannot be opened. The text names the file and the cause. Retry once that is fixed.
+    ValueFileInaccessible(String),
+}
+
+impl fmt::Display for RecoverError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Damaged(text) | Self::ValueFileInaccessible(text) => f.write_str(text),
+            Self::SnapshotMissing(star) => write!(
+                f,
+                "its log lacks records of star {star} that only a lost snapshot had. Move the journal's directory aside"
+            ),
+            Self::StoreTooSmall => {
+                f.write_str("its objects do not fit into the store: increase [store] capacity_bytes")
+            }
+            Self::TooFewStars(stars) => write!(f, "it belongs to a cluster with more than {stars} stars"),
+        }
+    }
+}
+
+impl std::error::Error for RecoverError {}
+
 mod bug;
 mod damaged_snapshot;
-mod error;
 mod migrate;
 mod position;
 mod record;
 mod recover;
 pub(crate) mod redo;
-mod references;
 mod replay;
 mod salvaged_entries;
 mod shard;

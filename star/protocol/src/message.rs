@@ -214,9 +214,9 @@ pub enum Body {
         /// The write.
         write: WriteId,
     },
-    /// The sender cannot write its journal (see `space::blocked_journal`).
+    /// The sender cannot write its journal (see `blocked_journal`).
     JournalBlocked,
-    /// To the leader: a client reads an object's chunks (see `objects::early_collection`).
+    /// To the leader: a client reads an object's chunks (see `objects::chunks`).
     Reader {
         /// The object's key; `None` if it may be any object.
         key: Option<Key>,

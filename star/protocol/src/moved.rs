@@ -94,7 +94,7 @@ impl Drops {
                 replica.moved.restart_grace();
                 continue;
             }
-            if replica.moved.may_drop(&cx.facts(replica.star, &replica.view, replica.order.committed()), policy) {
+            if replica.moved.may_drop(&cx.facts(&replica.view, &replica.order), policy) {
                 replica.void_copy(cx);
                 replica.verify(cx.shared);
             }

@@ -11,7 +11,7 @@ mod values;
 
 use bytes::Bytes;
 use star_core::{
-    ids::{Epoch, Incarnation, Seq, ServerId},
+    ids::{Epoch, Seq, ServerId},
     store::Store,
     view::{Claim, LogEnd, RecoveryGoal},
 };
@@ -25,7 +25,6 @@ pub(crate) use self::{
 use crate::{
     context::{Context, Io},
     journal::{JournalBug, Path, SalvagedEntries, SalvagedEntry, redo},
-    message::SalvagedBatch,
     recovered_tail::Renumbering,
     replica::Replica,
 };
@@ -71,7 +70,7 @@ pub(crate) fn repair_log(replica: &mut Replica, cx: &mut Context<'_, impl Io>) {
     };
     ensure_log_repair(replica, cx.store);
     let Some(repair) = &mut replica.log_repair else { return };
-    let facts = cx.facts(replica.star, &replica.view, replica.order.committed());
+    let facts = cx.facts(&replica.view, &replica.order);
     let requests = repair.requests(&facts, &cluster);
     let pieces = repair.snapshots.pieces(&facts, &cluster);
     requests.into_iter().for_each(|(to, request)| replica.view.send(cx, to, request));
@@ -98,48 +97,6 @@ pub(crate) fn on_ask_salvaged(
     }
 }
 
-pub(crate) fn on_salvaged(
-    replica: &mut Replica,
-    cx: &mut Context<'_, impl Io>,
-    from: ServerId,
-    batch: SalvagedBatch,
-    values: Bytes,
-) {
-    let Some(repair) = &mut replica.log_repair else { return };
-    if let Some(request) = repair.on_batch(cx.now, cx.config, from, batch, values) {
-        replica.view.send(cx, from, request);
-    }
-}
-
-/// Handles a piece of a damaged snapshot. Without a repair there is no reply, so the sender repeats its piece.
-pub(crate) fn on_snapshot_piece(
-    replica: &mut Replica,
-    cx: &mut Context<'_, impl Io>,
-    from: ServerId,
-    piece: (Incarnation, u64, bool),
-    bytes: &[u8],
-) {
-    let repair = replica.log_repair.as_mut().filter(|_| replica.view.is_lost());
-    if let Some(reply) = repair.and_then(|repair| repair.snapshots.on_piece(from, piece, bytes)) {
-        replica.view.send(cx, from, reply);
-    }
-}
-
-/// Sends the next piece of this server's damaged snapshot to a server that has received this many bytes.
-pub(crate) fn on_snapshot_received(
-    replica: &mut Replica,
-    cx: &mut Context<'_, impl Io>,
-    from: ServerId,
-    owner: Incarnation,
-    bytes: u64,
-) {
-    let repair = replica.log_repair.as_mut().filter(|_| replica.view.is_lost() && owner == cx.config.incarnation);
-    if let Some((piece, tail)) = repair.and_then(|repair| repair.snapshots.on_received(cx.now, cx.config, from, bytes))
-    {
-        replica.view.send_with_tail(cx, from, piece, tail);
-    }
-}
-
 /// Applies the salvaged entries that lead to `goal`, if none is missing.
 fn apply_salvaged(replica: &mut Replica, cx: &mut Context<'_, impl Io>, goal: LogEnd) {
     if replica.claim().is_some_and(|claim| claim.damaged && Claim { whole: true, ..claim }.covers(&replica.view, goal))
@@ -148,7 +105,7 @@ fn apply_salvaged(replica: &mut Replica, cx: &mut Context<'_, impl Io>, goal: Lo
     }
     let log = replica.log_end();
     let Some(repair) = &mut replica.log_repair else { return };
-    let facts = cx.facts(replica.star, &replica.view, replica.order.committed());
+    let facts = cx.facts(&replica.view, &replica.order);
     let Some((from, path)) = repair.path(&facts, log, replica.journal.taken_over(), goal) else { return };
     replica.journal.detach(cx, &replica.order);
     replica.commit_to(cx, from);

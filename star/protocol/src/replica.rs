@@ -184,6 +184,12 @@ impl Replica {
         self.view.serves(me)
     }
 
+    /// Returns whether this server is the leader, and has installed its view.
+    #[inline]
+    fn leads(&self) -> bool {
+        self.installed && self.view.is_leader()
+    }
+
     /// A message of another server.
     pub(crate) fn on_message(&mut self, cx: &mut Context<'_, impl Io>, from: ServerId, message: Message) {
         match message.body {
@@ -262,17 +268,17 @@ impl Replica {
             Body::Sounding { origin, number } => sounding::on_sounding(cx, &self.view, from, origin, number),
             Body::SlowLinks { from: senders } => cx.shared.slow.on_told(cx.now, from, &senders),
             Body::AskFragments { after } => repair::on_ask_salvaged(self, cx, from, after),
-            Body::Fragments(batch) => repair::on_salvaged(self, cx, from, batch, message.tail),
+            Body::Fragments(_) | Body::SnapshotPiece { .. } | Body::SnapshotReceived { .. } => {
+                if let Some(repair) = &mut self.log_repair {
+                    repair.on_message(cx, &self.view, from, message);
+                }
+            }
             Body::AskValue { key, version } => self.value_repairs.on_ask_value(cx, &self.view, from, key, version),
             Body::Value { key, version, is_found } => {
                 self.on_value(cx, from, (&key, version), is_found.then_some(&message.tail));
             }
             Body::JournalBlocked => self.blockage.record_notice(cx.now, from),
             Body::Reader { key } => self.on_reader(cx, key.as_ref()),
-            Body::SnapshotPiece { owner, offset, is_last } => {
-                repair::on_snapshot_piece(self, cx, from, (owner, offset, is_last), &message.tail);
-            }
-            Body::SnapshotReceived { owner, bytes } => repair::on_snapshot_received(self, cx, from, owner, bytes),
             Body::Probe { sent_ns, sees_delay } => cx.on_probe(from, Time(sent_ns), sees_delay, message.tail.len()),
             Body::ProbeReply(reply) => cx.shared.probes.on_reply(cx.now, from, &reply, &cx.shared.progress),
             Body::AskDigests { after } => self.with_scrub(|scrub, shard| scrub.on_request(cx, shard, after)),
@@ -562,12 +568,11 @@ impl Replica {
     #[cold]
     fn no_room_for(&mut self, cx: &mut Context<'_, impl Io>, head: &WriteHead, is_stamped: bool) {
         cx.shared.counters.no_space += 1;
-        if self.installed && self.view.is_leader() {
+        if self.leads() {
             self.refuse_unheld(cx, head);
         } else if is_stamped {
             self.space.record_stall(&self.order, cx.now);
-            let unstamped = self.buffer.ids_where(|write| write.seq.is_none() && !write.is_own);
-            unstamped.into_iter().for_each(|id| self.buffer.drop_write(cx, id));
+            self.buffer.drop_where(cx, |write| write.seq.is_none() && !write.is_own);
         }
     }
 
@@ -607,7 +612,7 @@ impl Replica {
     /// All of a write is here. [`Self::advance`] is due.
     #[inline]
     fn on_complete(&mut self, cx: &mut Context<'_, impl Io>, id: WriteId) {
-        if self.installed && self.view.is_leader() {
+        if self.leads() {
             self.stamp(cx, id);
         } else if let Some(index) = cx.store.key_index()
             && let Some(write) = self.buffer.get(&id)
@@ -747,11 +752,7 @@ impl Replica {
     #[inline(never)]
     fn fetch_keys_for(&mut self, cx: &mut Context<'_, impl Io>, id: WriteId) -> bool {
         let Some(write) = self.buffer.get(&id).filter(|write| write.seq.is_none()) else { return false };
-        let keys = self.key_waits.fetch(
-            &cx.facts(self.star, &self.view, self.order.committed()),
-            write,
-            self.view.peers().is_empty(),
-        );
+        let keys = self.key_waits.fetch(&cx.facts(&self.view, &self.order), write, self.view.peers().is_empty());
         if keys == Availability::Damaged {
             self.refuse_unreadable_write(cx, id);
         }
@@ -782,7 +783,7 @@ impl Replica {
     fn continue_writes(&mut self, cx: &mut Context<'_, impl Io>, fetched: &Set<Key>) {
         let waiting = self.key_waits.take_fetched(&self.buffer, fetched);
         // A new leader stamps all writes when it installs its view.
-        if self.installed && self.view.is_leader() {
+        if self.leads() {
             waiting.into_iter().for_each(|id| self.stamp(cx, id));
         }
         self.advance(cx);
@@ -1122,7 +1123,7 @@ impl Replica {
     /// Returns the seq that every member has acked in this epoch, at the leader, and 0 elsewhere.
     #[inline]
     pub(crate) fn committable(&self, config: &NodeConfig) -> Seq {
-        if !self.installed || !self.view.is_leader() {
+        if !self.leads() {
             return Seq(0);
         }
         let own = if config.has_bug(JournalBug::OwnAckBeforeSync) {
@@ -1489,7 +1490,7 @@ impl Replica {
 
     /// At the leader: another server asks which write to a key is the latest.
     fn on_read(&mut self, cx: &mut Context<'_, impl Io>, from: ServerId, read: u64, key: &Key) {
-        if !self.installed || !self.view.is_leader() {
+        if !self.leads() {
             return; // The asker asks again.
         }
         match cx.store.catalog(self.star).has_deadlines().then(|| fetch_key(cx.store, key, true)) {
@@ -1700,11 +1701,7 @@ impl Replica {
 
     /// Returns whether this server leads the star, and would stamp a write of its own at once.
     fn can_delete(&self, cx: &Context<'_, impl Io>) -> bool {
-        self.installed
-            && self.view.is_leader()
-            && self.serves(cx.me())
-            && cx.lease_valid()
-            && !self.write_limits.is_reached(self.order.last())
+        self.leads() && self.serves(cx.me()) && cx.lease_valid() && !self.write_limits.is_reached(self.order.last())
     }
 
     /// Starts a delete that no client has asked for. [`Self::advance`] is due.
@@ -1767,7 +1764,7 @@ impl Replica {
 
     /// Handles a member's report of a reader.
     fn on_reader(&mut self, cx: &mut Context<'_, impl Io>, key: Option<&Key>) {
-        if self.installed && self.view.is_leader() {
+        if self.leads() {
             let known = key.filter(|key| fetch_key(cx.store, key, false) == Availability::Ready);
             self.collector.record_reader(cx, &self.view, known);
         }
@@ -1879,7 +1876,7 @@ impl Replica {
     }
 
     fn on_hello(&mut self, cx: &mut Context<'_, impl Io>, from: ServerId, acked: Seq) {
-        if self.installed && self.view.is_leader() {
+        if self.leads() {
             self.followers.record_ack(from, acked, None);
             self.advance(cx);
             self.poll(cx, from);
@@ -1893,7 +1890,7 @@ impl Replica {
     }
 
     fn on_resend(&self, cx: &mut Context<'_, impl Io>, from: ServerId, after: Seq) {
-        if self.installed && self.view.is_leader() {
+        if self.leads() {
             cx.shared.counters.sent_again += self.followers.sent().0.saturating_sub(after.0);
             self.followers.add_order(cx, &self.view, &self.order, &self.buffer, &[from], after);
         }
@@ -2042,7 +2039,7 @@ impl Replica {
         if !self.copy_shortage.exists() && !view.members.is_empty() {
             self.journal.keep_up_to(cx, &self.order, Seq(0));
         }
-        if was_short && !self.copy_shortage.exists() && self.installed && self.view.is_leader() {
+        if was_short && !self.copy_shortage.exists() && self.leads() {
             self.stamp_waiting(cx);
             self.advance(cx);
         }
@@ -2181,7 +2178,7 @@ impl Replica {
         self.clear_dirty(cx.store);
         self.cut_log_after(cx, self.order.committed());
         self.buffer.clear_missing();
-        self.buffer.ids_where(is_dropped).into_iter().for_each(|id| self.buffer.drop_write(cx, id));
+        self.buffer.drop_where(cx, is_dropped);
     }
 
     /// Marks all dirty keys clean.
@@ -2196,8 +2193,7 @@ impl Replica {
     fn drop_stale(&mut self, cx: &mut Context<'_, impl Io>) {
         let keeps_dead = cx.config.has_bug(Bug::UnstampedKeptOfDeadOrigin);
         let is_kept = |id: &WriteId| keeps_dead && !self.view.is_member(id.origin);
-        let stale = self.buffer.ids_where(|write| self.view.is_stale(write) && !is_kept(&write.head.id));
-        stale.into_iter().for_each(|id| self.buffer.drop_write(cx, id));
+        self.buffer.drop_where(cx, |write| self.view.is_stale(write) && !is_kept(&write.head.id));
     }
 
     /// What is to be said and done once the order is known.
@@ -2287,7 +2283,7 @@ impl Replica {
     pub(crate) fn discard_after(&mut self, cx: &mut Context<'_, impl Io>, keep: Seq) {
         let dirty: Vec<_> = self.dirty.keys().cloned().collect();
         self.cut_log_after(cx, keep);
-        self.buffer.ids_where(|write| write.seq.is_none()).into_iter().for_each(|id| self.buffer.drop_write(cx, id));
+        self.buffer.drop_where(cx, |write| write.seq.is_none());
         dirty.iter().filter(|key| !self.dirty.contains_key(key)).for_each(|key| cx.store.mark_clean(key));
     }
 }
@@ -2499,7 +2495,7 @@ impl Replica {
 
     /// A new view: replies to requests of the one before are not taken any more.
     fn restart_catch_up(&mut self, cx: &Context<'_, impl Io>) {
-        self.learner.on_view(&cx.facts(self.star, &self.view, self.order.committed()));
+        self.learner.on_view(&cx.facts(&self.view, &self.order));
         self.write_limits.on_view(&self.view, cx.now);
         self.source = Source::default();
     }
@@ -2509,7 +2505,7 @@ impl Replica {
         self.run_learner(cx, Learner::resume);
         let learner = &mut self.learner;
         if !self.moved.delays_catch_up(cx.config)
-            && learner.wants_request(&cx.facts(self.star, &self.view, self.order.committed()))
+            && learner.wants_request(&cx.facts(&self.view, &self.order))
             && learner.is_request_due(cx.now, cx.config, self.star, &mut cx.shared.large_parts)
         {
             self.run_learner(cx, Learner::request_next);
@@ -2522,7 +2518,7 @@ impl Replica {
         cx: &mut Context<'_, I>,
         decide: impl FnOnce(&mut Learner, &Facts<'_, I::Store>) -> Option<Decision>,
     ) {
-        let facts = cx.facts(self.star, &self.view, self.order.committed());
+        let facts = cx.facts(&self.view, &self.order);
         let Some(decision) = decide(&mut self.learner, &facts) else { return };
         match self.protect_second_copy(cx, decision) {
             Decision::Send(to, request) => self.view.send(cx, to, request),
@@ -2625,7 +2621,7 @@ impl Replica {
 
     /// Handles a part of what this server lacks.
     fn on_changes(&mut self, cx: &mut Context<'_, impl Io>, reply: Reply) {
-        let facts = cx.facts(self.star, &self.view, self.order.committed());
+        let facts = cx.facts(&self.view, &self.order);
         let Some((request, was_queued)) = self.learner.accept(&facts, &reply) else { return };
         if was_queued {
             cx.shared.large_parts.leave(self.star);
@@ -2676,7 +2672,7 @@ impl Replica {
         if advance == Advance::Complete {
             self.now_exact(cx, step.committed);
         }
-        let facts = cx.facts(self.star, &self.view, self.order.committed());
+        let facts = cx.facts(&self.view, &self.order);
         if let Some(last) = self.learner.renew_limit(&facts, &self.recent, step, advance) {
             self.view.send(cx, self.view.leader, Body::WriteLimit { last });
         }
@@ -2686,7 +2682,7 @@ impl Replica {
     /// Updates the progress of this server's join. Runs on every tick.
     fn watch_join(&mut self, cx: &Context<'_, impl Io>) {
         let ready = (self.view.is_member(cx.me()) && self.installed).then(|| self.order.ready().min(self.base));
-        let facts = cx.facts(self.star, &self.view, self.order.committed());
+        let facts = cx.facts(&self.view, &self.order);
         self.learner.watch_join(&facts, self.moved.delays_catch_up(cx.config), ready);
     }
 
@@ -2708,7 +2704,7 @@ impl Replica {
             version_floor: self.version_floor,
             repairs: &self.value_repairs,
         };
-        match self.source.answer(&cx.facts(self.star, &self.view, self.order.committed()), &contents, request) {
+        match self.source.answer(&cx.facts(&self.view, &self.order), &contents, request) {
             Some(Answer::Reply(body, values)) => self.view.send_with_tail(cx, from, body, values),
             Some(Answer::Repair(keys)) => {
                 keys.iter().for_each(|key| drop(self.value_repairs.repair(cx, &self.view, &self.order, key)));
@@ -2743,7 +2739,7 @@ impl Replica {
     /// Expires old limits, and stamps the waiting writes that the others permit.
     fn release_writes(&mut self, cx: &mut Context<'_, impl Io>) {
         self.write_limits.update(cx.now);
-        if !self.write_limits.has_waiting() || !self.installed || !self.view.is_leader() {
+        if !self.write_limits.has_waiting() || !self.leads() {
             return;
         }
         while let Some(id) = self.write_limits.release(self.order.last()) {
@@ -2834,7 +2830,7 @@ impl Replica {
 impl Replica {
     /// Starts to collect confirmations again, because the view has changed.
     fn restart_drop(&mut self, cx: &mut Context<'_, impl Io>) {
-        self.moved.on_view(&cx.facts(self.star, &self.view, self.order.committed()));
+        self.moved.on_view(&cx.facts(&self.view, &self.order));
         if !self.serves(cx.me()) {
             cx.store.forget_verification(self.star);
         }

@@ -322,6 +322,11 @@ impl UncommittedWrites {
             cx.answer(asker, &ResponseBody::error(ErrorCode::Unfinished, text), &[]);
         }
     }
+
+    /// Drops the writes that match, in the order of their ids.
+    pub(crate) fn drop_where(&mut self, cx: &mut Context<'_, impl Io>, matches: impl Fn(&Buffered) -> bool) {
+        self.ids_where(matches).into_iter().for_each(|id| self.drop_write(cx, id));
+    }
 }
 
 #[cfg(test)]

@@ -13,9 +13,8 @@ use star_core::{
 };
 
 use super::{
-    RecoverError,
+    CopiedValues, RecoverError,
     position::Position,
-    references::CopiedValues,
     snapshot::{SnapshotId, State},
     stored::{StampFormat, StoredPart, StoredResumed, StoredWrite},
 };

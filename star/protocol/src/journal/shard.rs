@@ -1,8 +1,8 @@
 //! One shard's part of the journal: writes its records, counts them, and tracks which of them are on disk.
 //!
-//! A star whose log is damaged is *detached*: its state no longer follows from the journal's records. The journal gets no record of it and keeps
-//! all its files, which may hold the last copy of some writes. The server acknowledges nothing of the star. Once the star is repaired, or
-//! other servers hold it, a new snapshot *attaches* it again.
+//! A star whose log is damaged is *detached*: its state no longer follows from the journal's records. The journal gets no record of it
+//! and keeps all its files, which may hold the last copy of some writes. The server acknowledges nothing of the star. Once the star is
+//! repaired, or other servers hold it, a new snapshot *attaches* it again.
 
 use std::{borrow::Cow, collections::VecDeque};
 
@@ -13,10 +13,9 @@ use star_core::{
 };
 
 use super::{
-    Journal, JournalBug, State,
+    Journal, JournalBug, State, log_copied,
     position::{DISCONTINUITY, Position},
     record::{Change, Record, put_batch},
-    references,
 };
 use crate::{
     catch_up::Part,
@@ -301,7 +300,7 @@ impl ShardJournal {
                 part.to_mut().changes.objects.clear();
             }
             let objects = if self.attachment.is_writing() { &part.changes.objects[..] } else { &[] };
-            let (change, bytes) = Change::copied(&part, references::log_copied(cx.store, objects));
+            let (change, bytes) = Change::copied(&part, log_copied(cx.store, objects));
             self.write(cx, order, change, &bytes);
         }
     }

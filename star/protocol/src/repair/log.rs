@@ -17,9 +17,10 @@ use star_core::{
 use super::snapshot_exchange::DamagedSnapshots;
 use crate::{
     config::NodeConfig,
-    context::Facts,
+    context::{Context, Facts, Io},
     journal::{JournalBug, Path, SalvagedEntries, SalvagedEntry},
-    message::{Body, SalvagedBatch, SalvagedHead},
+    membership::Membership,
+    message::{Body, Message, SalvagedBatch, SalvagedHead},
     retransmit::Backoff,
 };
 
@@ -103,7 +104,7 @@ impl LogRepair {
     }
 
     /// Adds the entries of a reply, unless it is stale. Returns the next request to its sender.
-    pub(super) fn on_batch(
+    fn on_batch(
         &mut self,
         now: Time,
         config: &NodeConfig,
@@ -173,5 +174,32 @@ impl LogRepair {
     pub(crate) fn add_snapshot(&mut self, snapshot: Bytes, writes: SalvagedEntries) {
         self.salvaged.append(writes);
         self.snapshots.set_own(snapshot);
+    }
+
+    /// Handles salvaged entries, and the exchange of damaged snapshots. Without a repair there is no reply, so a sender repeats its piece.
+    pub(crate) fn on_message(
+        &mut self,
+        cx: &mut Context<'_, impl Io>,
+        view: &Membership,
+        from: ServerId,
+        message: Message,
+    ) {
+        let reply = match message.body {
+            Body::Fragments(batch) => self.on_batch(cx.now, cx.config, from, batch, message.tail),
+            Body::SnapshotPiece { owner, offset, is_last } if view.is_lost() => {
+                self.snapshots.on_piece(from, (owner, offset, is_last), &message.tail)
+            }
+            // The server that has received this many bytes of this server's damaged snapshot gets the next piece.
+            Body::SnapshotReceived { owner, bytes } if view.is_lost() && owner == cx.config.incarnation => {
+                if let Some((piece, tail)) = self.snapshots.on_received(cx.now, cx.config, from, bytes) {
+                    view.send_with_tail(cx, from, piece, tail);
+                }
+                None
+            }
+            _ => None,
+        };
+        if let Some(reply) = reply {
+            view.send(cx, from, reply);
+        }
     }
 }

@@ -235,7 +235,7 @@ impl ValueRepairs {
         key: &Key,
     ) -> Option<ResponseBody> {
         let summary = cx.store.summary(key)?;
-        let facts = cx.facts(view.star, view, order.committed());
+        let facts = cx.facts(view, order);
         // A server has no list of peers until it has registered.
         let cluster = facts.shared.cluster.as_deref()?;
         let Some(Next::Ask(to, request)) = self.start(&facts, cluster, key, summary) else {

@@ -112,18 +112,18 @@ fn a_copy_stays_while_the_star_has_fewer_replicas_than_configured() {
 #[test]
 fn replicas_are_called_too_few_only_if_their_number_is_known() {
     let mut c = former_member(3, None);
-    assert!(c.node.moved_stars()[0].reason.contains("fewer replicas"));
+    assert!(c.node.status().storage.moved[0].reason.contains("fewer replicas"));
     c.node.config.drop_policy = Some(DropPolicy::new(None));
-    assert!(c.node.moved_stars()[0].reason.contains("has not adopted"));
+    assert!(c.node.status().storage.moved[0].reason.contains("has not adopted"));
 }
 
 #[test]
 fn a_drained_server_names_the_drain_as_the_reason_for_its_objects() {
     let mut c = member(3, None);
     c.turn(vec![state(1, 2, [&[0, 1], &[], &[]], |cluster| cluster.servers[2].standing = Standing::Draining)]);
-    assert!(c.node.moved_stars()[0].reason.contains("fewer replicas"));
+    assert!(c.node.status().storage.moved[0].reason.contains("fewer replicas"));
     c.node.config.drop_policy = Some(DropPolicy::new(None));
-    assert!(c.node.moved_stars()[0].reason.starts_with("a drained server keeps them"));
+    assert!(c.node.status().storage.moved[0].reason.starts_with("a drained server keeps them"));
 }
 
 #[test]
