@@ -3,9 +3,6 @@
 
 mod args;
 mod error;
-mod found;
-mod health;
-mod keeper;
 mod launch;
 mod manager;
 mod objstore;
@@ -55,7 +52,7 @@ async fn run(cli: &Cli) -> Result<u8, ServiceError> {
         Command::Stop { .. } | Command::Restart { .. } | Command::Status { .. } => Settings::load_running(file),
     }?;
     if let Command::KeepRedis { configuration } = &cli.command {
-        return keeper::keep_redis(&settings, configuration).await;
+        return redis::keep_redis(&settings, configuration).await;
     }
     if let Command::ProxyTriton { program, args } = &cli.command {
         return triton_proxy::run(&settings, program, args).await;

@@ -9,15 +9,19 @@ use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr},
     os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
+    time::Duration,
 };
 
 use redis::{ConnectionAddr, ConnectionInfo, IntoConnectionInfo};
 use star_control::{ControlPlane, RedisFiles, RedisOptions, RedisPlane, document::CLUSTER_KEY};
-use star_core::security::ClusterSecret;
+use star_core::{security::ClusterSecret, signals::Signals};
+use tokio::process::Command;
 
 use crate::{
     error::ServiceError,
     launch::{Launch, write_private},
+    process::{exit_code, spawn_child, stop_child},
+    report::say,
     settings::Settings,
 };
 
@@ -145,6 +149,59 @@ fn quoted(value: &str) -> String {
     }
     text.push('"');
     text
+}
+
+// Starts Redis again where it gave up. With `appendfsync always` Redis ends when it cannot write to its disk, also if the
+// disk is full only for a moment.
+//
+// The keeper runs beside Redis for as long as the service does, and stands for it: it hands on SIGTERM, and takes Redis with
+// it when it is killed.
+
+/// How often it is looked whether Redis serves.
+const LOOK_EVERY: Duration = Duration::from_millis(100);
+/// The pauses before it is started again: twice as long each time, up to the second.
+const PAUSES: [Duration; 2] = [Duration::from_millis(500), Duration::from_secs(8)];
+
+/// How often Redis is started without ever being seen to serve: it may have served for an instant.
+const TRIES: u32 = 2;
+
+/// Runs Redis until it is stopped, is killed, or never serves. Ends as Redis did.
+pub(crate) async fn keep_redis(settings: &Settings, configuration: &Path) -> Result<u8, ServiceError> {
+    let mut signals = Signals::new().map_err(ServiceError::io("listen for", "signals"))?;
+    let (mut tries, mut has_served, mut pause) = (0, false, PAUSES[0]);
+    loop {
+        tries += 1;
+        let mut redis =
+            spawn_child(Command::new(PROGRAM).arg(configuration)).map_err(ServiceError::io("start", PROGRAM))?;
+        let status = tokio::select! {
+            status = redis.wait() => status,
+            () = serves(settings) => {
+                (has_served, pause) = (true, PAUSES[0]);
+                tokio::select! {
+                    status = redis.wait() => status,
+                    () = signals.next() => return stop_child(redis).await.map_err(ServiceError::io("stop", PROGRAM)),
+                }
+            }
+            () = signals.next() => return stop_child(redis).await.map_err(ServiceError::io("stop", PROGRAM)),
+        };
+        let status = status.map_err(ServiceError::io("wait for", PROGRAM))?;
+        // One that was told to end has no error, and one that was killed no exit code.
+        if !has_served && tries >= TRIES || matches!(status.code(), None | Some(0)) {
+            return Ok(exit_code(status));
+        }
+        say(format!("redis exited ({status}), possibly because its disk is full; restarting it in {pause:?}"));
+        tokio::select! {
+            () = tokio::time::sleep(pause) => pause = (pause * 2).min(PAUSES[1]),
+            () = signals.next() => return Ok(0),
+        }
+    }
+}
+
+/// Waits until Redis has read its data and answers.
+async fn serves(settings: &Settings) {
+    while health(settings).await.is_err() {
+        tokio::time::sleep(LOOK_EVERY).await;
+    }
 }
 
 #[cfg(test)]

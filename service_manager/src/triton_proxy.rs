@@ -21,7 +21,12 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use crate::{error::ServiceError, keeper, settings::Settings, triton};
+use crate::{
+    error::ServiceError,
+    process::{exit_code, spawn_child, stop_child},
+    settings::Settings,
+    triton,
+};
 
 /// The options that make Triton listen on [`HTTP_SOCKET`] and [`GRPC_SOCKET`] in its working directory.
 /// A socket's absolute path could be too long.
@@ -52,14 +57,14 @@ pub(crate) async fn run(settings: &Settings, program: &OsString, args: &[OsStrin
         env::set_current_dir(&directory)
     };
     enter().map_err(ServiceError::io("create the directory", &directory))?;
-    let mut child = keeper::spawn(Command::new(program).args(args)).map_err(ServiceError::io("start", program))?;
+    let mut child = spawn_child(Command::new(program).args(args)).map_err(ServiceError::io("start", program))?;
     let trust = Arc::new(settings.config.trust());
     // These tasks keep serving while Triton finishes its requests.
     tokio::spawn(accept(http, HTTP_SOCKET, Arc::clone(&trust)));
     tokio::spawn(accept(grpc, GRPC_SOCKET, trust));
     tokio::select! {
-        status = child.wait() => status.map(keeper::code),
-        () = signals.next() => keeper::stop(child).await,
+        status = child.wait() => status.map(exit_code),
+        () = signals.next() => stop_child(child).await,
     }
     .map_err(ServiceError::io("wait for", program))
 }

@@ -1,6 +1,11 @@
-//! Decides who may read the status and the metrics at the admin port. The health checks are open to all.
+//! Decides which requests the admin port accepts, and who may read the status and the metrics. The health checks are open to all.
 
-use hyper::StatusCode;
+use std::net::IpAddr;
+
+use hyper::{
+    StatusCode,
+    http::{request::Parts, uri::Authority},
+};
 
 use super::{
     Login, State,
@@ -63,4 +68,78 @@ pub(super) fn refusal(request: &Request) -> Error {
          Use an SSH tunnel as that user, or see `star keys`. For Prometheus, set [admin] listen = \"0.0.0.0\""
     );
     Error::new(StatusCode::FORBIDDEN, text)
+}
+
+// Refuses requests that another web page makes a browser send: cross-site request forgery, and DNS rebinding.
+
+/// The console sends this with each API request. Another origin could do so only after a preflight request, which is refused.
+const API_HEADER: &str = "x-star-console";
+
+/// Fails with status 403 if the request is refused. `hosts` is `[admin] hosts`.
+pub(super) fn check_browser(request: &Parts, hosts: &[String]) -> Result<(), Error> {
+    let refuse = |why: &str| Err(Error::new(StatusCode::FORBIDDEN, why));
+    let header = |name| request.headers.get(name).map(|value| value.to_str().unwrap_or_default());
+    let path = request.uri.path();
+    let host = header("host").unwrap_or_default();
+    // Prometheus and load balancers use any DNS name.
+    let is_browser =
+        header("accept-language").is_some() || header("user-agent").is_some_and(|it| it.starts_with("Mozilla"));
+    let is_monitor = matches!(path, "/metrics" | "/livez" | "/readyz") && !is_browser;
+    if !is_monitor && !host.parse().is_ok_and(|authority: Authority| is_own(authority.host(), hosts)) {
+        return refuse(&format!(
+            "the host name {host:?} is not allowed. Use an IP address, or add the name to [admin] hosts"
+        ));
+    }
+    let is_link = path == "/" && header("sec-fetch-dest") == Some("document");
+    let is_same_site = is_link || matches!(header("sec-fetch-site"), None | Some("none" | "same-origin"));
+    let is_host = |origin: &str| origin.split_once("://").is_some_and(|(_, rest)| rest.eq_ignore_ascii_case(host));
+    if !is_same_site || !header("origin").is_none_or(is_host) {
+        return refuse("requests from other web pages are refused. A reverse proxy must pass on the Host header");
+    }
+    if path.starts_with("/api/") && header(API_HEADER).is_none() {
+        return refuse("this path is only for the console. Programs use a Star client, or S3");
+    }
+    Ok(())
+}
+
+/// Returns whether no stranger's DNS server decides where this name points.
+fn is_own(name: &str, hosts: &[String]) -> bool {
+    name.trim_matches(['[', ']']).parse::<IpAddr>().is_ok()
+        || hosts.iter().map(String::as_str).chain(["localhost"]).any(|host| host.eq_ignore_ascii_case(name))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_check_alone_refuses_a_foreign_request() {
+        let api = (API_HEADER, "1");
+        let cross_site = ("sec-fetch-site", "cross-site");
+        let page = ("sec-fetch-dest", "document");
+        for (path, host, headers, is_allowed) in [
+            ("/api/objects", "127.0.0.1:9700", &[api, ("origin", "http://127.0.0.1:9700")][..], true),
+            ("/api/objects", "Star.Example", &[api, ("origin", "https://star.example")], true),
+            ("/api/objects", "[::1]:9700", &[api], true),
+            ("/api/objects", "localhost", &[], false),
+            ("/api/objects", "localhost:9700", &[api, ("origin", "http://localhost:3000")], false),
+            ("/api/objects", "localhost", &[api, ("origin", "null")], false),
+            ("/api/objects", "localhost", &[api, ("sec-fetch-site", "same-site")], false),
+            ("/api/objects", "other.example", &[api, ("origin", "http://other.example")], false),
+            ("/api/objects", "localhost.other.example", &[api], false),
+            ("/", "", &[], false),
+            ("/", "localhost", &[cross_site, page], true),
+            ("/", "localhost", &[cross_site, ("sec-fetch-dest", "iframe")], false),
+            ("/download", "localhost", &[cross_site, page], false),
+            ("/metrics", "other.example", &[], true),
+            ("/metrics", "other.example", &[("accept-language", "en")], false),
+            ("/metrics", "other.example", &[("user-agent", "Mozilla/5.0")], false),
+            ("/readyz", "localhost", &[cross_site], false),
+        ] {
+            let request = hyper::Request::get(path).header("host", host);
+            let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
+            let result = check_browser(&request.body(()).unwrap().into_parts().0, &["star.example".to_owned()]);
+            assert_eq!(result.is_ok(), is_allowed, "{path} {host} {headers:?}");
+        }
+    }
 }

@@ -10,7 +10,7 @@ use star_core::Clock;
 
 use crate::{
     format,
-    status::{self, ClusterStatus, buckets::Unknown, system_keys},
+    status::{self, ClusterStatus, buckets::Unknown},
 };
 
 /// The most entries of the whole site, and the most of prefixes.
@@ -193,7 +193,7 @@ impl Backups {
             }
             client.get(&key).await.map_err(|error| error.to_string())
         };
-        let found = match system_keys::read(cluster, options, timeout, read).await {
+        let found = match status::read_system_key(cluster, options, timeout, read).await {
             // That variant's advice is about buckets.
             Err(Unknown::TimedOut(after)) => {
                 return Err(Unknown::Failed(format!("the servers did not respond within {after:?}")));

@@ -4,13 +4,10 @@
 
 mod admission;
 pub mod backups;
-mod browser;
-mod cache;
 mod console;
 pub mod format;
 pub mod health;
 mod http;
-mod listener;
 mod metrics;
 mod probes;
 mod program;
@@ -18,8 +15,8 @@ pub mod status;
 
 use std::{
     collections::BTreeMap,
-    io,
-    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
+    future, io,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream},
     rc::Rc,
     sync::{
         Arc, OnceLock,
@@ -29,27 +26,33 @@ use std::{
     time::Duration,
 };
 
+use anyhow::anyhow;
 use bytes::Bytes;
 use hyper::StatusCode;
 use star_core::{
-    Clock,
-    config::Config,
+    Clock, Time,
+    config::{AdminConfig, Config},
     message::{Local, ResponseBody, Wire, frame::FrameKind},
     metrics::RequestMetrics,
     network::TcpClient,
     planted::is_planted,
     security::{Credentials, KeyRecord, Keyring, Secret, Trust},
 };
-use tokio::{runtime::Builder, sync::oneshot, task::LocalSet};
+use star_s3::http_server::{self, Acceptor, Connection};
+use tokio::{
+    runtime::Builder,
+    sync::{Mutex, oneshot},
+    task::{LocalSet, spawn_local},
+    time::sleep,
+};
+use tracing::{debug, info, warn};
 
 pub use self::program::{KeyOperation, Program};
 use self::{
     backups::Backups,
-    cache::Cache,
     console::Console,
     health::{Assessment, Level, judge},
-    http::{Error, Request, Response},
-    listener::Listener,
+    http::{Error, IDLE_TIMEOUT, Request, Response},
     status::{ClusterStatus, ServerLine, buckets::Buckets},
 };
 
@@ -275,7 +278,7 @@ impl State {
 
     async fn route(&self, request: &mut Request) -> Result<Response, Error> {
         let settings = &self.options.config.admin;
-        browser::check(&request.head, &settings.hosts)?;
+        admission::check_browser(&request.head, &settings.hosts)?;
         match (request.head.method.as_str(), request.head.uri.path()) {
             ("GET" | "HEAD", "/metrics") => {
                 Ok(metrics::respond(self, admission::check_metrics(self, request).await?).await)
@@ -354,4 +357,120 @@ impl State {
         };
         serde_json::from_str(&text).ok()
     }
+}
+
+// Keeps what the port has fetched from the servers for a short time.
+
+const CACHED_FOR: Duration = Duration::from_millis(250);
+
+/// A result that concurrent requests share, so that many HTTP requests cause few requests to the servers.
+struct Cache<T>(Mutex<Option<Cached<T>>>);
+
+struct Cached<T> {
+    value: Rc<T>,
+    expires: Time,
+}
+
+impl<T> Default for Cache<T> {
+    fn default() -> Self {
+        Self(Mutex::new(None))
+    }
+}
+
+impl<T> Cache<T> {
+    async fn get(&self, compute: impl Future<Output = T>) -> Rc<T> {
+        self.get_for(CACHED_FOR, compute).await
+    }
+
+    async fn get_for(&self, lifetime: Duration, compute: impl Future<Output = T>) -> Rc<T> {
+        let mut entry = self.0.lock().await;
+        if let Some(cached) = entry.as_ref().filter(|cached| Clock.now() < cached.expires) {
+            return Rc::clone(&cached.value);
+        }
+        let value = Rc::new(compute.await);
+        *entry = Some(Cached { value: Rc::clone(&value), expires: Clock.now() + lifetime });
+        value
+    }
+}
+
+// Binds the admin port, and serves its connections.
+
+const CONNECTIONS_MAX: usize = 256;
+/// Also ends an idle connection, so that such connections cannot keep out probes for long.
+const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
+const RETRY_EVERY: Duration = Duration::from_secs(2);
+const ACCEPT_RETRY_AFTER: Duration = Duration::from_millis(200);
+const PORTS_TRIED: u16 = 10;
+
+struct Listener {
+    addr: String,
+    socket: io::Result<TcpListener>,
+}
+
+impl Listener {
+    /// Tries to bind the port. Returns `None` if it is turned off.
+    fn bind(config: &AdminConfig, default: DefaultPort) -> Option<Self> {
+        let is_default = config.listen.is_empty();
+        let (port, count) = match default {
+            DefaultPort::OptIn(_) if is_default => return None,
+            DefaultPort::From(port) if is_default => (port, PORTS_TRIED),
+            DefaultPort::Fixed(port) | DefaultPort::From(port) | DefaultPort::OptIn(port) => (port, 1),
+        };
+        let addr = config.address(port)?;
+        let mut others = (port + 1..port + count).filter_map(|port| TcpListener::bind(config.address(port)?).ok());
+        let listener = Self { socket: TcpListener::bind(&addr).or_else(|error| others.next().ok_or(error)), addr };
+        if let Err(why) = listener.bound() {
+            warn!("{why}");
+        }
+        Some(listener)
+    }
+
+    /// Returns the bound address, or why there is none.
+    fn bound(&self) -> anyhow::Result<SocketAddr> {
+        let describe = |error: &io::Error| {
+            anyhow!(
+                "no metrics and no console until {} can be bound: {error}. Free that port, or set [admin] listen",
+                self.addr
+            )
+        };
+        self.socket.as_ref().map_err(describe)?.local_addr().map_err(|error| describe(&error))
+    }
+
+    async fn serve(self, state: Rc<State>) {
+        let register = |socket: TcpListener| {
+            socket.set_nonblocking(true)?;
+            tokio::net::TcpListener::from_std(socket)
+        };
+        let mut socket = self.socket.and_then(register);
+        while socket.is_err() {
+            sleep(RETRY_EVERY).await;
+            socket = tokio::net::TcpListener::bind(&self.addr).await;
+        }
+        let Ok(listener) = socket else { return };
+        listener.local_addr().iter().for_each(|addr| info!("the admin port is open at http://{addr}"));
+        let is_local = listener.local_addr().is_ok_and(|addr| addr.ip().to_canonical().is_loopback());
+        let acceptor = Acceptor::new(listener, CONNECTIONS_MAX, ACCEPT_RETRY_AFTER);
+        loop {
+            let Connection { socket, peer, slot, .. } = acceptor.accept().await;
+            let state = Rc::clone(&state);
+            spawn_local(async move {
+                if let Err(error) = serve_connection(&state, socket, peer, is_local).await {
+                    debug!(%peer, %error, "a connection to the admin port failed");
+                }
+                drop(slot);
+            });
+        }
+    }
+}
+
+async fn serve_connection(state: &State, socket: TcpStream, peer: SocketAddr, is_port_local: bool) -> io::Result<()> {
+    let stranger = state.trust.check_client(&socket).await.err();
+    let stream = http_server::register(socket, IDLE_TIMEOUT)?;
+    let respond = |request| async {
+        let mut request = Request::new(request, peer.ip(), stranger.clone(), is_port_local);
+        let response = state.route(&mut request).await.unwrap_or_else(Into::into);
+        request.discard_body();
+        response
+    };
+    http_server::serve(stream, &http_server::options(HEADER_TIMEOUT), respond, future::pending()).await
 }

@@ -3,15 +3,22 @@
 //! Pipes, devices and open descriptors such as `/dev/stdout` cannot be replaced, so they are written directly.
 
 use std::{
-    fs::{self, DirBuilder, File},
-    io::{self, Write},
-    os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt},
+    fs::{self, DirBuilder, File, Metadata, Permissions},
+    io::{self, ErrorKind, IsTerminal, Write},
+    os::{
+        fd::AsFd,
+        unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, fchown},
+    },
     path::{Path, PathBuf},
 };
 
+use rustix::{
+    fs::{XattrFlags, fremovexattr, fsetxattr, getxattr},
+    io::Errno,
+};
 use star_core::durable_file::{sync_directory, sync_parent};
 
-use crate::{file_access, private_files, syncing_file::SyncingFile};
+use crate::private_files;
 
 /// The kernel's limit on a chain of symbolic links.
 const LINKS_MAX: usize = 40;
@@ -44,7 +51,7 @@ impl AtomicFile {
         let mut new = Self::create(path)?;
         new.is_private = false;
         if new.is_regular() {
-            file_access::inherit(new.file(), path, &existing)?;
+            inherit_access(new.file(), path, &existing)?;
         }
         Ok(new)
     }
@@ -174,5 +181,112 @@ impl Drop for AtomicFile {
             // The caller reports the error that left the file incomplete.
             let _ = fs::remove_file(part);
         }
+    }
+}
+
+// Gives a new file the access rights of the file that it will replace.
+
+/// The extended attribute that holds a file's POSIX ACL.
+const ACL: &str = "system.posix_acl_access";
+/// Linux's limit on the value of an extended attribute.
+const ACL_BYTES_MAX: usize = 64 << 10;
+
+/// Copies the owner, group, ACL and mode of the file at `path`, whose metadata is `replaced`, to the private file `new`.
+///
+/// Only root can keep another user as the owner, and only a member can keep the group. The old mode would give the old group's rights
+/// to another group. So in that case, the group and all others get only the rights that both had.
+pub(crate) fn inherit_access(new: &File, path: &Path, replaced: &Metadata) -> io::Result<()> {
+    let group = Some(replaced.gid());
+    let keeps_group = fchown(new, Some(replaced.uid()), group).or_else(|_| fchown(new, None, group)).is_ok()
+        || new.metadata()?.gid() == replaced.gid();
+    let acl = read_acl(path)?;
+    if let Some(acl) = acl.as_ref().filter(|_| keeps_group) {
+        // This also sets the mode.
+        return Ok(fsetxattr(new, ACL, acl, XattrFlags::empty())?);
+    }
+    // The directory may have a default ACL.
+    match fremovexattr(new, ACL) {
+        Ok(()) | Err(Errno::NODATA | Errno::OPNOTSUPP) => {}
+        Err(error) => return Err(error.into()),
+    }
+    let mut mode = replaced.mode() & 0o777;
+    if !keeps_group {
+        let common = if acl.is_some() { 0 } else { mode & (mode >> 3) & 0o7 };
+        mode = (mode & 0o700) | (common << 3) | common;
+    }
+    // Some file systems have no permissions. Elsewhere, a failure leaves the file private.
+    let _ = new.set_permissions(Permissions::from_mode(mode));
+    Ok(())
+}
+
+fn read_acl(path: &Path) -> io::Result<Option<Vec<u8>>> {
+    let mut acl = vec![0; ACL_BYTES_MAX];
+    match getxattr(path, ACL, &mut acl[..]) {
+        Ok(length) => {
+            acl.truncate(length);
+            Ok(Some(acl))
+        }
+        Err(Errno::NODATA | Errno::OPNOTSUPP | Errno::NOENT) => Ok(None),
+        Err(error) => Err(error.into()),
+    }
+}
+
+// Syncs a large output file while it grows.
+//
+// Otherwise the kernel collects gigabytes of dirty pages, and then writes them all at once. That delays every sync of a journal on the same
+// disk by seconds, and its server leaves its stars.
+
+/// A spinning disk writes this in about a tenth of a second.
+const UNSYNCED_BYTES_MAX: usize = 16 << 20;
+
+/// An output with a bounded amount of unsynced data. A shorter file is never synced, and neither is the end of a longer one.
+#[derive(Debug)]
+pub(crate) struct SyncingFile {
+    file: File,
+    unsynced_bytes: usize,
+    /// A terminal gets control characters escaped.
+    is_terminal: bool,
+}
+
+impl SyncingFile {
+    pub(crate) fn new(file: File) -> Self {
+        Self { is_terminal: file.is_terminal(), file, unsynced_bytes: 0 }
+    }
+
+    /// Returns stdout without its lock and its line buffer.
+    pub(crate) fn stdout() -> io::Result<Self> {
+        Ok(Self::new(io::stdout().as_fd().try_clone_to_owned()?.into()))
+    }
+
+    pub(crate) fn file(&self) -> &File {
+        &self.file
+    }
+
+    fn sync(&self) -> io::Result<()> {
+        match self.file.sync_data() {
+            // Pipes, sockets and terminals cannot be synced.
+            Err(error) if matches!(error.kind(), ErrorKind::InvalidInput | ErrorKind::Unsupported) => Ok(()),
+            result => result,
+        }
+    }
+}
+
+impl Write for SyncingFile {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if self.is_terminal {
+            return crate::output::write_data(&mut self.file, bytes).map(|()| bytes.len());
+        }
+        if self.unsynced_bytes == UNSYNCED_BYTES_MAX {
+            self.sync()?;
+            self.unsynced_bytes = 0;
+        }
+        let length = bytes.len().min(UNSYNCED_BYTES_MAX - self.unsynced_bytes);
+        let written = self.file.write(&bytes[..length])?;
+        self.unsynced_bytes += written;
+        Ok(written)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.file.flush()
     }
 }

@@ -13,7 +13,6 @@ mod commands;
 pub mod connection;
 pub mod error;
 pub mod faults;
-mod file_access;
 mod help;
 mod interrupt;
 mod laboratory;
@@ -25,7 +24,6 @@ pub mod processes;
 mod restart;
 pub mod settings;
 pub mod status;
-mod syncing_file;
 mod transfer;
 mod value;
 

@@ -9,7 +9,6 @@
 pub mod agent;
 pub mod clock;
 pub mod embedded;
-mod json_document;
 pub mod key_index;
 pub mod key_use;
 pub mod lease;

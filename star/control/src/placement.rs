@@ -11,7 +11,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 use star_core::time::Time;
 
-use crate::{ControlPlane, PlaneError, agent::PlacementPolicy, json_document};
+use crate::{ControlPlane, PlaneError, agent::PlacementPolicy, plane};
 
 const KEY: &str = "placement";
 
@@ -38,7 +38,7 @@ impl PlacementDocument {
     /// Reads the document, and writes it again if `change` changes it. An unreadable one counts as empty.
     pub async fn update(plane: &impl ControlPlane, change: impl Fn(&mut Self)) -> Result<Self, PlaneError> {
         loop {
-            let (revision, before) = json_document::read::<Self>(plane, KEY).await?;
+            let (revision, before) = plane::read_json::<Self>(plane, KEY).await?;
             let mut after = before.clone();
             change(&mut after);
             if after == before {
@@ -46,7 +46,7 @@ impl PlacementDocument {
             }
             after.maintenance.retain(|_, end| Duration::from_millis(*end) > unix_time());
             after.no_copy.retain(|name| after.maintenance.contains_key(name));
-            if json_document::write(plane, KEY, revision, &after).await? {
+            if plane::write_json(plane, KEY, revision, &after).await? {
                 return Ok(after);
             }
         }

@@ -9,7 +9,6 @@ mod damaged;
 mod demotion;
 mod disaster;
 mod fit;
-mod forecast;
 mod join;
 mod leaders;
 mod leave;
@@ -19,13 +18,8 @@ mod placement;
 mod reach;
 mod recovery;
 mod register;
-mod resume;
-mod surplus;
-mod survivors;
 mod threads;
-mod transfers;
 mod witness;
-mod zones;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -33,19 +27,18 @@ pub(crate) use copies::{awaits_replacement, next_min_copies};
 pub(crate) use damaged::replace_damaged;
 pub use demotion::DemotionBug;
 pub(crate) use demotion::next_demotion;
-pub use disaster::{RecoveryPlan, RecoveryRequest, plan_recovery};
+pub use disaster::{RecoveryPlan, RecoveryRequest, plan_recovery, predates_recovery, with_survivor};
 pub use fit::{MoveBug, Shortage};
 pub(crate) use fit::{Spaces, extra_member};
-pub use forecast::{Move, forecast};
 pub(crate) use join::restarted_joins;
 pub use leaders::Leaders;
 pub use leave::{advanced, stopped};
-pub use left::{Left, awaited, given_up, last_members, left};
+pub use left::{Left, awaited, chronicled, given_up, last_members, left};
+pub use moves::{Move, forecast};
 pub use placement::Placement;
 pub use recovery::{
     compare_logs::{diverged_stars, needs_comparison, publish_logs, servers_yet_to_publish},
-    last_holders::{clear_last_holders, record_log_ends},
-    reports::record_offers,
+    last_holders::{clear_last_holders, record_log_ends, record_offers},
     restart::{register_restarted, register_restarted_with_logs, withdraw_claims},
 };
 pub(crate) use register::reported_copies;
@@ -53,17 +46,15 @@ pub use register::{
     CannotRemove, SeenRenewed, can_do_without, has_unconfirmed_holder, marked, may_end_soon, registered, removed,
     reported, withdraw_published_logs,
 };
-pub use resume::chronicled;
 use star_core::ids::{ServerId, StarId};
-pub use survivors::{predates_recovery, with_survivor};
 pub use witness::{CannotBeWitness, check_witness};
 pub(crate) use witness::{register_witness, without_witnesses};
 
 use self::{
     leaders::ensure_leader,
+    placement::Zones,
     recovery::{last_holders::drop_stale_log_ends, permit::Permit},
     threads::Threads,
-    zones::Zones,
 };
 use crate::{
     plane::Lease,
@@ -151,7 +142,7 @@ pub fn plan_with(
         next.stars = ClusterState::new("", wanted.stars).stars;
     }
     if wanted.follow_alive {
-        resume::resume(&mut next, state, alive, None);
+        left::resume(&mut next, state, alive, None);
         left::go_on_with_the_best(&mut next, alive);
         forget_last_holders(&mut next, alive);
         take_out_the_dead(&mut next, alive);

@@ -3,7 +3,7 @@
 use std::{future::Future, time::Duration};
 
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
 pub use star_core::document::Revision;
 use star_core::ids::Incarnation;
 
@@ -252,4 +252,26 @@ pub(crate) fn newer(key: &str, after: Revision, found: Option<Versioned>) -> Res
         return Err(PlaneError::WentBack { key: key.to_owned(), known: after, found: revision });
     }
     Ok(found.filter(|_| revision > after))
+}
+
+// Reads and writes the control plane's JSON documents, other than the cluster's.
+
+/// Reads a document. A missing or unreadable one has its default value.
+pub(crate) async fn read_json<T: DeserializeOwned + Default>(
+    plane: &impl ControlPlane,
+    key: &str,
+) -> Result<(Revision, T), PlaneError> {
+    let Some(found) = plane.get(key).await? else { return Ok((Revision::ABSENT, T::default())) };
+    Ok((found.revision, serde_json::from_slice(&found.value).unwrap_or_default()))
+}
+
+/// Writes a document if it still has this revision, and returns whether it did.
+pub(crate) async fn write_json(
+    plane: &impl ControlPlane,
+    key: &str,
+    revision: Revision,
+    document: &impl Serialize,
+) -> Result<bool, PlaneError> {
+    let value = serde_json::to_vec(document).map_err(|error| PlaneError::Refused(error.to_string()))?;
+    Ok(matches!(plane.compare_and_set(key, revision, value.into(), &[]).await?, CasOutcome::Done(_)))
 }

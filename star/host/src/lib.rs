@@ -5,12 +5,9 @@
 //! has one for that, and one for its disk (see [`star_raft`]).
 
 mod disk_record;
-mod follow;
-mod mounts;
 mod placement;
 mod plane;
 mod run;
-mod space;
 mod start_timeout;
 #[cfg(test)]
 mod tests;

@@ -10,12 +10,20 @@ use std::{
     io,
     path::{Path, PathBuf},
     sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
 };
 
-use star_core::{Key, StarId, object::Catalog, planted::is_planted, store::ValueFault};
+use star_core::{
+    Clock, Key, StarId, Time,
+    object::Catalog,
+    planted::{is_planted, test_variable},
+    status::LOADING_JOURNAL,
+    store::ValueFault,
+};
+use tracing::{info, warn};
 
 use crate::{
-    Body, DiskList, DiskRole, Engine, Event, JournalOptions, Progress,
+    Body, DiskList, DiskRole, Engine, Event, JournalOptions,
     checkpoint::{Checkpoint, Records},
     directory::{Directory, Listing, Name},
     disk_monitor::DiskMonitor,
@@ -636,4 +644,76 @@ fn short_files(snapshots: &[SnapshotFile], lengths: &BTreeMap<u32, u64>, access:
     live_bytes.retain(|file, bytes| lengths.get(file).is_some_and(|length| *length < *bytes));
     short.extend(live_bytes.into_keys());
     short
+}
+
+// Logs how far the reading or the replay of a journal has come.
+
+/// The time between two lines.
+const INTERVAL: Duration = Duration::from_secs(2);
+
+/// The progress of one stage of a start. It logs only when work was done, so each line proves progress.
+#[derive(Debug)]
+pub struct Progress {
+    stage: &'static str,
+    unit: &'static str,
+    done: u64,
+    total: u64,
+    interval: Duration,
+    logged_at: Time,
+}
+
+impl Progress {
+    /// Begins a stage that has `total` units of work.
+    pub fn new(stage: &'static str, total: u64, unit: &'static str) -> Self {
+        let interval = if test_variable("TEST_STAR_LOG_EACH_STEP").is_some() { Duration::ZERO } else { INTERVAL };
+        Self { stage, unit, done: 0, total, interval, logged_at: Clock.now() }
+    }
+
+    /// Records further work, and logs a line if one is due.
+    pub fn advance(&mut self, units: u64) {
+        self.done = (self.done + units).min(self.total);
+        let now = Clock.now();
+        if now.since(self.logged_at) >= self.interval {
+            self.logged_at = now;
+            info!("{LOADING_JOURNAL} {}, {} of {} {}", self.stage, self.done, self.total, self.unit);
+        }
+    }
+}
+
+// Removes the value files that a replay has written, if its result is discarded.
+
+/// The value files that appear after this was created. Dropping it removes them, unless [`Self::keep`] was called.
+///
+/// Until the journal starts, only a replay writes such files. They hold copies of logged values, and nothing on disk references them.
+#[derive(Debug)]
+pub struct ReplayFiles {
+    values: Arc<ValueLog>,
+    earlier: BTreeMap<u32, u64>,
+    is_kept: bool,
+}
+
+impl ReplayFiles {
+    /// Records which files the journal has now.
+    pub fn new(journal: &Journal) -> Self {
+        Self { values: Arc::clone(&journal.values), earlier: journal.values.lengths(), is_kept: false }
+    }
+
+    /// Keeps the files, because the replayed store will be used. Call it before the journal starts.
+    pub fn keep(mut self) {
+        self.is_kept = true;
+    }
+}
+
+impl Drop for ReplayFiles {
+    fn drop(&mut self) {
+        if self.is_kept || is_planted("replay-files-kept") {
+            return;
+        }
+        let is_new = |file: &u32| !self.earlier.contains_key(file) || is_planted("replay-removes-old-files");
+        for file in self.values.lengths().into_keys().filter(is_new) {
+            if let Err(error) = self.values.remove(file) {
+                warn!(file, %error, "cannot remove a value file of a discarded replay; the running server will remove it");
+            }
+        }
+    }
 }

@@ -4,24 +4,19 @@
 
 mod compactor;
 mod cursor;
-mod files;
 mod flush;
 mod manifest;
-mod read_ahead;
 mod reader;
 mod rebuild;
 mod record;
 mod recovery;
 mod registry;
 mod replace;
-mod salvage;
-mod scan;
 mod schedule;
 mod step;
 mod table_writer;
 #[cfg(test)]
 pub(crate) mod test_hooks;
-mod totals;
 mod tree;
 
 use std::{
@@ -51,26 +46,23 @@ use tracing::warn;
 
 pub(crate) use self::{
     compactor::Compactor,
-    files::link_copy,
     flush::{Flush, FlushRequest},
-    read_ahead::with_read_ahead,
+    manifest::link_copy,
+    reader::with_read_ahead,
     recovery::{OpenIndex, Pointer, attach_indexes, is_newer, open_replaced_indexes},
     registry::Registry,
     replace::replace_damaged_indexes,
 };
 use self::{
-    cursor::Cursor,
-    files::verify_table,
-    manifest::{COPY, Manifest, ManifestCopy},
-    scan::decode_object,
+    cursor::{Cursor, decode_object},
+    manifest::{COPY, Manifest, ManifestCopy, verify_table},
 };
 pub use self::{
+    cursor::{Interval, KeyRange, RemovedKeys},
     flush::IndexChange,
     reader::{IndexJob, IndexReader, IndexResult, ScanSource},
-    record::Record,
+    record::{Record, Totals},
     registry::CheckpointResult,
-    scan::{Interval, KeyRange, RemovedKeys},
-    totals::Totals,
 };
 use crate::fs::{is_io_error, is_out_of_descriptors};
 
@@ -363,9 +355,9 @@ impl IndexTree {
     ///
     /// The objects in those parts may come in any order, and more than once.
     pub fn salvage(&self, range: &KeyRange, mut visit: impl FnMut(Key, Record)) -> Result<Vec<KeyRange>, ValueFault> {
-        let mut gaps = salvage::scan_around_damage(self, range, &mut visit)?;
+        let mut gaps = rebuild::scan_around_damage(self, range, &mut visit)?;
         for gap in &gaps {
-            salvage::look_up_each(self, gap, &mut visit)?;
+            rebuild::look_up_each(self, gap, &mut visit)?;
         }
         let [start, end] = [&range.start, &range.end].map(|key| tagged(tag::OBJECT, key));
         let overlaps =

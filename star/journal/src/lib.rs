@@ -39,10 +39,7 @@ mod journal;
 mod key_index;
 mod migrate;
 pub mod pause;
-mod progress;
-mod replay_files;
 mod retention;
-mod scrub_position;
 mod scrubber;
 mod shared;
 mod snapshot;
@@ -64,13 +61,11 @@ pub use disk_list::{DiskEntry, DiskList, DiskRole};
 pub use engine::{Engine, Event};
 pub use error::{Damage, DamageKind, JournalError};
 pub use io_pool::{IoPool, Job, ValueRead};
-pub use journal::Journal;
+pub use journal::{Journal, Progress, ReplayFiles};
 pub use key_index::{
     CheckpointResult, INDEXED_KEY_BYTES_MAX, IndexChange, IndexJob, IndexReader, IndexResult, IndexTree, Interval,
     KeyRange, Record, RemovedKeys, ScanSource, Totals,
 };
-pub use progress::Progress;
-pub use replay_files::ReplayFiles;
 pub use snapshot::{Body, DamagedSnapshot, Entry, SnapshotItem};
 pub use snapshot_writer::Piece;
 pub use value_log::{

@@ -22,7 +22,7 @@ use crate::{
     directory::{Directory, Listing, Name},
     fs::BLOCK,
     wal::{
-        header::{Header, MEMORY_BLOCK},
+        Header, MEMORY_BLOCK,
         recovery::{Recovered, Segment},
     },
 };

@@ -27,7 +27,7 @@ use crate::{
     fs::{File, FileSystem, Mode, Volume, if_found, is_full, is_out_of_descriptors},
     key_index::Registry,
     retention::Retention,
-    scrub_position::ScrubPosition,
+    scrubber::ScrubPosition,
     value_log::{Spot, ValueLog},
     wal::Log,
 };

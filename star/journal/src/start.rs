@@ -20,7 +20,7 @@ use crate::{
     key_index::Registry,
     migrate,
     retention::Retention,
-    scrub_position::ScrubPosition,
+    scrubber::ScrubPosition,
     shared::{Ballast, Gauges, Shared},
     wal::{Log, recovery::Recovered},
 };

@@ -3,13 +3,11 @@
 //! Snapshots and the write-ahead log store the location of a value instead of repeating it. That also lets the store evict a value and
 //! read it back. A file may be on any of the journal's disks. Its number is unique among them, so a location does not name the disk.
 
-mod copies;
 mod disk;
 mod file_list;
 mod generation;
 mod lent;
 mod location;
-mod ranges;
 mod rollback;
 mod search;
 mod stripes;
@@ -40,25 +38,22 @@ use star_core::{
 };
 use tracing::{error, info, warn};
 
-pub(crate) use self::{
-    copies::{best_copies, is_older_copy},
-    generation::{Rollback, is_newer_generation},
-    location::FILE_NUMBER_MAX,
-    rollback::{DIVERGED_JOURNAL, OLDER_JOURNAL, check_unlisted_disks, generation_name},
-};
 use self::{
     disk::{Disk, JOURNAL_DISK},
     file_list::FileList,
     generation::Progress,
-    location::FILE_BYTES,
-    ranges::checksums_of,
+    location::{FILE_BYTES, checksums_of},
     rollback::{Comparison, OLDER_DISK},
     search::{Scan, is_intact, readable_bytes},
 };
+pub(crate) use self::{
+    generation::{Rollback, best_copies, is_newer_generation, is_older_copy},
+    location::FILE_NUMBER_MAX,
+    rollback::{DIVERGED_JOURNAL, OLDER_JOURNAL, check_unlisted_disks, generation_name},
+};
 pub use self::{
     lent::LentRecord,
-    location::{Cursor, Spot, Stored, VALUE_BYTES_MIN},
-    ranges::{ValueRange, WHOLE_READ_BYTES_MAX},
+    location::{Cursor, Spot, Stored, VALUE_BYTES_MIN, ValueRange, WHOLE_READ_BYTES_MAX},
     rollback::FileHold,
     stripes::Stripes,
 };
@@ -471,7 +466,7 @@ impl ValueLog {
 
     /// Performs a read, of its range if it has one.
     pub(crate) fn perform(&self, read: &mut ValueRead) -> Result<Vec<u8>, ValueFault> {
-        if let (Some(bytes), Some(range)) = (ranges::read_blocks(self, read), &mut read.range) {
+        if let (Some(bytes), Some(range)) = (location::read_blocks(self, read), &mut read.range) {
             range.digests.get_or_insert_default();
             return Ok(bytes);
         }

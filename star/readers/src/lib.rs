@@ -8,7 +8,6 @@ mod clients;
 mod epoll;
 mod responder;
 pub mod sockets;
-mod thread;
 mod time_slice;
 pub mod uring;
 
@@ -18,6 +17,7 @@ use std::{
     num::NonZero,
     sync::{Arc, mpsc},
     thread::{JoinHandle, available_parallelism},
+    time::Duration,
 };
 
 use rustix::{
@@ -25,13 +25,14 @@ use rustix::{
     fd::OwnedFd,
 };
 use star_core::{
+    Clock,
     server::OffloadedConnection,
     store::{ReaderIo, ReadersUsage},
 };
 use star_objstore::{ReadStats, Reader};
-use tracing::warn;
+use tracing::{error, info, warn};
 
-use self::{clients::Clients, responder::Responder};
+use self::{clients::Clients, epoll::Epoll, responder::Responder, sockets::Sockets, uring::Uring};
 
 /// The maximum number of threads if the configuration gives no number.
 const THREADS_MAX: usize = 8;
@@ -93,7 +94,7 @@ impl Readers {
             let (started, is_started) = mpsc::sync_channel(1);
             let options = options.clone();
             let thread_wakeup = Arc::clone(&wakeup);
-            let work = move || thread::start(&options, thread_wakeup, clients, &arrivals, &started);
+            let work = move || start_thread(&options, thread_wakeup, clients, &arrivals, &started);
             let running = Some(std::thread::Builder::new().name(format!("reader-{number}")).spawn(work)?);
             threads.push(Thread { connections: Some(connections), wakeup, running });
             let io = is_started.recv().map_err(|_| io::Error::other("a reader thread exited during startup"))??;
@@ -138,5 +139,67 @@ impl Drop for Readers {
 impl fmt::Debug for Readers {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Readers").field("threads", &self.threads.len()).finish_non_exhaustive()
+    }
+}
+
+// The event loop of a reader thread, which serves read requests on client connections that the server hands over to it.
+//
+// It sets up `io_uring` or `epoll`, adopts arriving connections, and hands back those that stall in the middle of a frame.
+
+/// The interval between checks for stalled partial frames.
+const STALL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// A thread without clients has nothing to check. A new connection wakes it.
+const WAIT_WITHOUT_CLIENTS: Duration = Duration::from_mins(1);
+
+/// Sets up `io_uring` or `epoll`, reports the result on `started`, and serves clients until `arrivals` is closed.
+pub(crate) fn start_thread(
+    options: &Options,
+    wakeup: Arc<OwnedFd>,
+    clients: Clients,
+    arrivals: &mpsc::Receiver<OffloadedConnection>,
+    started: &mpsc::SyncSender<io::Result<ReaderIo>>,
+) {
+    time_slice::shorten();
+    let report = |result| drop(started.send(result));
+    if options.io != ReaderIo::Epoll {
+        match Uring::new(options.connections_max, Arc::clone(&wakeup)) {
+            Ok(sockets) => {
+                report(Ok(ReaderIo::IoUring));
+                return run(sockets, clients, arrivals);
+            }
+            Err(error) if options.io == ReaderIo::IoUring => return report(Err(error)),
+            Err(error) => info!(%error, "io_uring is unavailable; reader threads use epoll"),
+        }
+    }
+    match Epoll::new(wakeup) {
+        Ok(sockets) => {
+            report(Ok(ReaderIo::Epoll));
+            run(sockets, clients, arrivals);
+        }
+        Err(error) => report(Err(error)),
+    }
+}
+
+fn run(mut sockets: impl Sockets, mut clients: Clients, arrivals: &mpsc::Receiver<OffloadedConnection>) {
+    let mut checked = Clock.now();
+    loop {
+        let limit = if clients.is_empty() { WAIT_WITHOUT_CLIENTS } else { STALL_CHECK_INTERVAL };
+        if let Err(error) = sockets.wait(limit, &mut |event| clients.on(event)) {
+            return error!(%error, "cannot wait for socket events; this reader thread exits and closes its connections");
+        }
+        loop {
+            match arrivals.try_recv() {
+                Ok(connection) => clients.adopt(&mut sockets, connection),
+                Err(mpsc::TryRecvError::Empty) => break,
+                Err(mpsc::TryRecvError::Disconnected) => return,
+            }
+        }
+        let now = Clock.now();
+        if now.since(checked) >= STALL_CHECK_INTERVAL {
+            checked = now;
+            clients.return_stalled();
+        }
+        clients.serve(&mut sockets);
+        clients.record_metrics(now);
     }
 }

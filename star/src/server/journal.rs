@@ -6,8 +6,9 @@ use std::{
     time::Duration,
 };
 
-use star_control::agent::JournalFacts;
-use star_core::{Clock, server::Handle, store::prelude::*};
+use star_control::{ClusterState, View, agent::JournalFacts};
+use star_core::{Clock, ids::Incarnation, server::Handle, store::prelude::*};
+use star_host::HostOptions;
 use star_journal::{
     DiskList, Event, FileHold, Journal, JournalError, JournalOptions, ReplayFiles, has_recoverable_data, is_given_up,
     put_aside,
@@ -98,7 +99,7 @@ pub(super) fn open_with_journal(
     config.is_durable = true;
     config.requires_kept_objects = !lose_objects;
     if lose_objects {
-        journal = super::damaged_indexes::rebuild(journal, &config)?;
+        journal = super::key_index::rebuild(journal, &config)?;
     } else {
         MappedStore::check_not_newer(&store.path)?;
     }
@@ -215,7 +216,7 @@ pub(super) fn open_checked(
 ) -> Result<Journal, JournalError> {
     let directory = options.directory.as_path();
     let opened = Journal::open(options.clone()).and_then(|journal| {
-        match super::stars::of_journal(&journal).zip(stars).filter(|(stored, stars)| stored != stars) {
+        match super::hosts::of_journal(&journal).zip(stars).filter(|(stored, stars)| stored != stars) {
             Some((stored, stars)) => {
                 let what = format!(
                     "its cluster was created with {stored} stars, but {stars} are configured. The number cannot be changed: set \
@@ -271,4 +272,35 @@ fn report_damage(
         warn!(kept = %kept.display(), "--lose-objects was given: a copy of the damaged journal is kept for `star store salvage`");
     }
     Ok(())
+}
+
+// Lets a journal remove the value files from before its start, once the cluster shows that no star (shard) needs a newer copy of it.
+
+/// The hold on a journal's old files, and the start of the server that it belongs to.
+#[derive(Debug)]
+pub(super) struct Confirmation {
+    name: String,
+    incarnation: Incarnation,
+    hold: FileHold,
+}
+
+impl Confirmation {
+    pub(super) fn new(host: &HostOptions, hold: FileHold) -> Self {
+        Self { name: host.name.clone(), incarnation: host.incarnation, hold }
+    }
+
+    /// Releases the hold once this server has registered, every star has a holder, and no recovery may need this server's copy.
+    ///
+    /// A server with an older journal loses its memberships when it registers. It then offers its copies, until it has seen other
+    /// holders run.
+    pub(super) fn on_cluster_change(&self, cluster: &ClusterState) {
+        let Some(me) = cluster.server_named(&self.name).filter(|me| me.incarnation == self.incarnation) else { return };
+        let has_resumed = |view: &View| {
+            let is_offered = me.claims.iter().chain(&me.doubtful).any(|claim| claim.star == view.star);
+            !view.members.is_empty() && (view.is_member(me.id) || !is_offered)
+        };
+        if self.hold.is_held() && me.held.is_empty() && cluster.stars.iter().all(has_resumed) {
+            self.hold.release();
+        }
+    }
 }

@@ -1,7 +1,5 @@
 //! [`StarServer`]: one server of a cluster, on threads of its own; see [`star_host`].
 
-mod confirmation;
-mod damaged_indexes;
 mod hosts;
 mod journal;
 mod key_index;
@@ -10,13 +8,8 @@ mod migrate;
 mod options;
 mod peer_protocol;
 mod plane;
-mod ports;
 mod prepared;
-mod readers;
-mod retirement;
 mod security;
-mod stars;
-mod trouble;
 mod writers;
 
 use std::{
@@ -35,12 +28,11 @@ use tokio::sync::watch;
 use tracing::{info, warn};
 
 use self::{
-    confirmation::Confirmation,
     hosts::{Finding, Hosts, Launcher},
+    journal::Confirmation,
     key_index::CompactionRequests,
-    ports::Ports,
-    retirement::Retirement,
     security::{KeyThread, ServerKeys},
+    writers::{Ports, Retirement},
 };
 pub use self::{
     options::{ServerOptions, StartError},
@@ -150,7 +142,7 @@ fn companions(
 ) -> Companions {
     server.serve_local(Box::<local::StoreService>::default());
     let (report_trouble, trouble) = watch::channel(None);
-    let mut warnings = trouble::Trouble::default();
+    let mut warnings = plane::Trouble::default();
     let (known, cluster) = watch::channel::<Option<Arc<ClusterState>>>(None);
     let listener = move |event: &ControlEvent| {
         report_trouble.send_replace(warnings.update(event));

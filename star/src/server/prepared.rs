@@ -9,22 +9,20 @@ use star_control::{Claim, Plane, StoreFacts};
 use star_core::{
     gateways::Registry,
     security::Credentials,
-    server::{Server, make_room},
+    server::{OffloadedConnection, Server, make_room},
+    store::ReaderIo,
 };
 use star_host::{Company, ControlPlane, Host, HostError, HostOptions, OnOtherStars, PlacementOptions, new_incarnation};
-use star_readers::Readers;
+use star_objstore::{MappedStore, Reader};
+use star_readers::{Options, Readers};
 use tracing::info;
 
 use super::{
     Node, StartError, companions,
-    confirmation::Confirmation,
-    hosts::Finding,
-    journal,
+    hosts::{self, Finding},
+    journal::{self, Confirmation, Waker},
     key_index::{self, CompactionRequests},
-    readers,
-    retirement::Retirement,
-    stars,
-    writers::WriteThread,
+    writers::{Retirement, WriteThread},
 };
 use crate::protocol::DropPolicy;
 
@@ -67,7 +65,7 @@ impl PreparedServer {
         let journal = journal.transpose()?;
         let mut has_bound_journal = false;
         if options.adopts_stars
-            && let Some(stars) = stars::of_data(&options, journal.as_ref(), plane_client)?
+            && let Some(stars) = hosts::stars_of_data(&options, journal.as_ref(), plane_client)?
         {
             options.set_stars(stars);
             has_bound_journal = journal.is_some();
@@ -120,7 +118,7 @@ impl PreparedServer {
             key_bytes_max: node.config().key_bytes_max,
             connections_max: limits.connections_max,
         };
-        let readers = readers::start(&reader_options, store, &waker)?;
+        let readers = start_readers(&reader_options, store, &waker)?;
         if options.store_huge_pages {
             let huge_bytes = store.huge_bytes();
             let file_bytes = store.reserved_bytes();
@@ -222,4 +220,27 @@ impl PreparedServer {
         };
         Host::start_with_assumed_stars(self.listener, self.host, move || self.node, companions, on_other_stars)
     }
+}
+
+// Starts a server's reader threads, which serve reads from its mapped store.
+
+/// Starts the reader threads. Returns `None` if they are turned off, or if the store cannot be opened for reading.
+fn start_readers(options: &Options, store: &MappedStore, waker: &Waker) -> Result<Option<Readers>, StartError> {
+    if options.io == ReaderIo::Off {
+        return Ok(None);
+    }
+    let reader = match Reader::open(store.path()) {
+        Ok(reader) => reader,
+        Err(error) => {
+            info!(%error, "reader threads are disabled: cannot open the store for reading; the server thread serves all reads");
+            return Ok(None);
+        }
+    };
+    let waker = Arc::clone(waker);
+    let hand_back = move |connection: OffloadedConnection| {
+        if let Some(server) = waker.get() {
+            server.take_back(connection);
+        }
+    };
+    Readers::start(options, reader, &store.reads(), Arc::new(hand_back)).map(Some).map_err(StartError::Readers)
 }

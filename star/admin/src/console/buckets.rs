@@ -1,14 +1,21 @@
-//! Lists the buckets in which the caller has a right.
+//! The console's operations on whole buckets. The list has those in which the caller has a right.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, convert::Infallible, time::Duration};
 
+use bytes::Bytes;
+use futures_util::{StreamExt, stream};
 use http_body_util::BodyExt;
 use hyper::Method;
 use serde_json::{Value, json};
 use star_core::security::Rights;
-use star_s3::buckets::Summary;
+use star_s3::{buckets::Summary, rollback::Rollback};
+use tokio::time::timeout;
 
-use super::{Error, gateway::Session, s3};
+use super::{
+    Error, Request, Response,
+    gateway::{self, Session, bucket_path},
+    http,
+};
 
 /// Returns the buckets that `ListBuckets` shows to the caller. A key's policies may refuse that.
 async fn visible(session: &Session) -> Result<Vec<Summary>, Error> {
@@ -23,7 +30,7 @@ async fn visible(session: &Session) -> Result<Vec<Summary>, Error> {
 }
 
 async fn listed_names(session: &Session) -> Result<BTreeSet<String>, Error> {
-    let response = s3::successful(session.send(Method::GET, "/").await?).await?;
+    let response = gateway::successful(session.send(Method::GET, "/").await?).await?;
     let body = response.into_body().collect().await.map_err(|error| Error::unavailable(error.message()))?.to_bytes();
     let document = String::from_utf8_lossy(&body);
     // A bucket's name has no character that XML escapes.
@@ -72,4 +79,51 @@ pub(super) async fn folders(session: &Session) -> Result<Value, Error> {
     };
     let names: Vec<_> = summaries.into_iter().map(|summary| summary.name).collect();
     Ok(json!({"buckets": names, "writable": writable, "has_policies": session.has_policies}))
+}
+
+// Scans a bucket for its usage, but only while the browser waits for the result.
+
+/// The port notices a closed connection only when a write fails.
+const WRITE_EVERY: Duration = Duration::from_millis(250);
+
+/// Responds with spaces during the scan, and then with S3's status and document as JSON. Dropping the response ends the scan.
+pub(super) fn usage(session: Session, request: &Request) -> Result<Response, Error> {
+    let target = format!("{}?usage", bucket_path(request)?);
+    let scan = Box::pin(async move {
+        let (head, body) = session.send(Method::GET, &target).await.ok()?.into_parts();
+        let document = body.collect().await.ok()?.to_bytes();
+        Some(json!({"status": head.status.as_u16(), "document": String::from_utf8_lossy(&document)}))
+    });
+    let chunks = stream::unfold(Some(scan), |scan| async move {
+        let mut scan = scan?;
+        let Ok(result) = timeout(WRITE_EVERY, &mut scan).await else {
+            return Some((Bytes::from_static(b" "), Some(scan)));
+        };
+        Some((Bytes::from(result?.to_string()), None))
+    });
+    Ok(http::attachment("usage", chunks.map(Ok::<_, Infallible>)))
+}
+
+// Rolls a bucket back with the caller's rights. The browser asks for one page of keys after the other.
+
+/// The response to the first page has the `began_ms` for the later ones.
+pub(super) async fn roll_back_page(session: &Session, request: &Request) -> Result<Value, Error> {
+    let time = |text: String| text.parse::<u64>().map_err(|_| Error::bad_request("the time is not one since 1970"));
+    let mut rollback = Rollback::new(
+        request.required("bucket")?,
+        request.required("prefix")?,
+        time(request.required("to_ms")?)?,
+        session.service.now_ms().await.map_err(|error| Error::unavailable(error.message()))?,
+        request.required("dry_run")? != "false",
+    );
+    if let Some(text) = request.parameter("began_ms") {
+        rollback.began_ms = time(text)?;
+    }
+    let after = request.parameter("after").unwrap_or_default();
+    let page = session.service.roll_back(&session.key, &rollback, &after).await.map_err(|error| {
+        if error.is_refusal() { Error::bad_request(error.message()) } else { Error::unavailable(error.message()) }
+    })?;
+    let mut page = json!(page);
+    page["began_ms"] = rollback.began_ms.into();
+    Ok(page)
 }

@@ -2,16 +2,11 @@
 
 pub(super) mod access;
 mod buckets;
-mod charts;
 mod downloads;
 mod gateway;
 mod keys;
-mod links;
 mod objects;
 mod overview;
-mod rollback;
-mod s3;
-mod usage;
 
 use std::cell::Cell;
 
@@ -19,15 +14,15 @@ use hyper::StatusCode;
 
 use self::{
     access::Caller,
-    charts::Charts,
     downloads::Tickets,
     gateway::{Gateway, Session},
+    overview::Charts,
 };
 use super::{
     State, admission,
-    cache::Cache,
     http::{self, Error, Request, Response},
 };
+use crate::Cache;
 
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
@@ -94,13 +89,17 @@ pub(super) async fn route(state: &State, request: &mut Request) -> Result<Respon
         ("DELETE", "/api/folders") => objects::delete_folder(&caller?.connect(state).await?, request).await,
         ("GET", "/api/buckets") => buckets::list(&Session::open(state, &caller?, request).await?).await,
         ("GET" | "PUT" | "POST" | "DELETE", "/api/s3") => {
-            return s3::forward(&Session::open(state, &caller?, request).await?, request).await;
+            return gateway::forward(&Session::open(state, &caller?, request).await?, request).await;
         }
-        ("GET", "/api/usage") => return usage::get(Session::open(state, &caller?, request).await?, request),
-        ("GET", "/api/s3/head") => return s3::head(&Session::open(state, &caller?, request).await?, request).await,
-        ("POST", "/api/rollback") => rollback::page(&Session::open(state, &caller?, request).await?, request).await,
-        ("GET", "/api/links") => links::defaults(state, &caller?, request).await,
-        ("POST", "/api/links") => links::create(state, &caller?, request).await,
+        ("GET", "/api/usage") => return buckets::usage(Session::open(state, &caller?, request).await?, request),
+        ("GET", "/api/s3/head") => {
+            return gateway::head(&Session::open(state, &caller?, request).await?, request).await;
+        }
+        ("POST", "/api/rollback") => {
+            buckets::roll_back_page(&Session::open(state, &caller?, request).await?, request).await
+        }
+        ("GET", "/api/links") => downloads::link_defaults(state, &caller?, request).await,
+        ("POST", "/api/links") => downloads::create_link(state, &caller?, request).await,
         ("GET", "/api/objects") => objects::list(&caller?.connect(state).await?, request).await,
         ("GET", "/api/object") => objects::describe(&caller?.connect(state).await?, request).await,
         ("PUT", "/api/object") => objects::upload(&caller?.connect(state).await?, request).await,

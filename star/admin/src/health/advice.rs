@@ -2,7 +2,7 @@
 
 use star_core::status::{ServerStatus, Warning, WarningKind, list};
 
-use super::{Problem, ProblemKind, cluster::Cluster, copies, replicas};
+use super::{Problem, ProblemKind, cluster::Cluster, replicas};
 use crate::status::security::expiring_certificates;
 
 pub(super) fn find(cluster: &Cluster<'_>) -> Vec<Problem> {
@@ -16,7 +16,7 @@ pub(super) fn find(cluster: &Cluster<'_>) -> Vec<Problem> {
         }));
     }
     advice.extend(journals_in_memory(cluster));
-    advice.extend(copies::one_copy(cluster));
+    advice.extend(replicas::one_copy(cluster));
     advice.extend(cluster.status.storage.maintenance_advice());
     advice.extend(replicas::few_servers(cluster));
     advice.extend(expiring_certificates(&cluster.status.servers));

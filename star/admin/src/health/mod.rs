@@ -4,27 +4,25 @@
 
 mod advice;
 mod cluster;
-mod copies;
 mod faults;
-mod full_stores;
 mod next_step;
 mod outages;
 mod problem;
-mod quorum;
 mod replicas;
 mod slow;
 #[cfg(test)]
 mod tests;
-mod text;
 mod tolerance;
-mod upgrade;
 mod writes;
 
 use std::collections::BTreeMap;
 
 use serde::Serialize;
 
-use self::{cluster::Cluster, quorum::Quorum, tolerance::Tolerance};
+use self::{
+    cluster::Cluster,
+    tolerance::{Quorum, Tolerance},
+};
 pub use self::{
     cluster::newest_state,
     problem::{Detail, Problem, ProblemKind},
@@ -88,8 +86,8 @@ pub fn judge(status: &ClusterStatus) -> Assessment {
     let serves = problems.is_empty();
     let gateways = Gateways::of(&status.servers, serves);
     faults::detect(&cluster, quorum.as_ref(), &mut problems);
-    problems.extend(copies::below_minimum(&cluster));
-    problems.extend(full_stores::find(status));
+    problems.extend(replicas::below_minimum(&cluster));
+    problems.extend(writes::full_stores(status));
     problems.extend(writes::at_limits(&cluster));
     problems.extend(status.storage.moves.missing_replicas());
     problems.extend(replicas::differing(&cluster));
@@ -113,7 +111,7 @@ pub fn judge(status: &ClusterStatus) -> Assessment {
     let reported = quorum.iter().filter(|quorum| quorum.is_reported).flat_map(|quorum| &quorum.voters);
     Assessment {
         level: problems.first().map_or(Level::Ok, |problem| problem.kind.level()),
-        summary: text::summary(&cluster, quorum.as_ref(), &tolerance, problems.first()),
+        summary: problem::summary(&cluster, quorum.as_ref(), &tolerance, problems.first()),
         servers_may_fail: if serves { tolerance.servers } else { 0 },
         zone_may_fail: (zones.len() > 1).then(|| serves && tolerance.zone_limit.is_none()),
         problems,

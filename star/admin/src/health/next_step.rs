@@ -7,7 +7,11 @@ use star_core::{
     storage::{DiskState, DiskStatus},
 };
 
-use super::{Detail, Level, Problem, ProblemKind, cluster::Cluster, faults::has_damage, upgrade};
+use super::{
+    Detail, Level, Problem, ProblemKind,
+    cluster::Cluster,
+    faults::{self, has_damage},
+};
 
 /// A part of the error with which a removed server exits.
 const REMOVED: &str = "was removed from the cluster";
@@ -20,7 +24,7 @@ const KEEPS_FILES: &str = "That serves what is readable, and keeps the damaged f
 /// Improves the actions of the sorted problems. Each step may replace the advice of those before it.
 pub(super) fn improve(cluster: &Cluster<'_>, problems: &mut [Problem]) {
     explain_outage_by_address(problems);
-    upgrade::explain_outage(problems);
+    faults::explain_outage(problems);
     let serves = problems.iter().all(|problem| problem.kind.level() != Level::Unavailable);
     replace(problems, |problem| for_storage(cluster, problem, serves));
     let star = cluster.status.program.as_deref().unwrap_or("star");

@@ -7,8 +7,8 @@ use star_core::{ServerRecord, StarId, View, status::list};
 use super::{
     Detail, Problem, ProblemKind,
     cluster::Cluster,
-    quorum::Quorum,
-    text::{self, MAY_HANG, WAIT_FOR_JOURNAL, plural, start_or_give_up, subject},
+    problem::{self, MAY_HANG, WAIT_FOR_JOURNAL, plural, start_or_give_up, subject},
+    tolerance::Quorum,
 };
 use crate::status::LOADING;
 
@@ -137,7 +137,7 @@ fn unserved(cluster: &Cluster<'_>) -> Vec<Problem> {
     }
     let loading = cluster.loading();
     let problems = groups.into_iter().map(|((blocked, down), stars)| {
-        let stars_are = text::stars_are(&stars, state.stars.len());
+        let stars_are = problem::stars_are(&stars, state.stars.len());
         let down: Vec<&str> = down.into_iter().collect();
         let detail = blocked.is_some().then_some(Detail::Blocked(stars[0]));
         let waiting =

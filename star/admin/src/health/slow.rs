@@ -7,7 +7,7 @@ use star_core::{
     view::{Impairment, ServerRecord, Symptom},
 };
 
-use super::{Problem, ProblemKind, cluster::Cluster, text::subject};
+use super::{Problem, ProblemKind, cluster::Cluster, problem::subject};
 
 /// The reports about one server, whichever of its write threads they name.
 #[derive(Default)]

@@ -6,7 +6,7 @@ use serde::Serialize;
 use star_client::{Options, StarClient};
 use star_s3::buckets::{Summary, summaries};
 
-use super::{ClusterStatus, system_keys};
+use super::ClusterStatus;
 use crate::format;
 
 /// The most lines of each kind in the text form.
@@ -42,7 +42,7 @@ impl Buckets {
     /// Reads the buckets' records within `timeout`. In a degraded cluster it waits only a quarter of that.
     pub async fn gather(cluster: &ClusterStatus, options: Options, timeout: Duration) -> Result<Self, Unknown> {
         let read = async |client: StarClient| summaries(&client).await.map_err(|error| error.message().to_owned());
-        let mut listed = system_keys::read(cluster, options, timeout, read).await?;
+        let mut listed = super::read_system_key(cluster, options, timeout, read).await?;
         let count = listed.len();
         listed.retain(|bucket| !bucket.public.is_empty() || bucket.quota.is_some());
         Ok(Self { count, listed })

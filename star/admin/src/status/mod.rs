@@ -1,18 +1,14 @@
 //! What servers say of themselves, and the picture of the cluster that it gives.
 
-mod arrivals;
 pub mod buckets;
-mod capacity;
 pub mod damage;
 pub mod gateways;
 pub mod key_index;
 pub mod memory;
 pub mod moves;
-mod request;
 pub mod security;
 pub mod settings;
 pub mod storage;
-pub(crate) mod system_keys;
 #[cfg(test)]
 mod tests;
 
@@ -20,23 +16,22 @@ use std::{collections::BTreeMap, path::Path, time::Duration};
 
 use futures_util::future::join_all;
 use serde::Serialize;
+use star_client::{Options, StarClient};
 use star_control::{ClusterState, ServerRecord};
 use star_core::{
-    ServerId, View, machine,
+    ErrorCode, ServerId, StarId, View, machine,
+    message::{ObjectRequest, RequestBody, Response, ResponseBody},
     network::{Cause, ClientOptions, NetworkError, TcpClient, is_name},
     security::Credentials,
     status::{PlaneStatus, Readiness, ServerStatus},
 };
 
-pub use self::{
-    arrivals::Arrival,
-    request::{ask_through, single_client, test_writes},
-};
+pub use self::moves::Arrival;
 use self::{
-    request::client_options,
+    buckets::Unknown,
     storage::{Storage, split_name},
 };
-use crate::health::{Assessment, ProblemKind, judge, newest_state};
+use crate::health::{Assessment, Level, ProblemKind, judge, newest_state};
 
 /// The cluster in the form of `star status --json`.
 #[derive(Clone, Debug, Default, Serialize)]
@@ -281,7 +276,7 @@ pub async fn gather_with(known: &[(String, String)], timeout: Duration, credenti
     name_silent(&mut lines);
     let mut cluster = ClusterStatus { stars: stars(&lines), servers: lines, ..ClusterStatus::default() };
     cluster.sort_by_name();
-    cluster.arriving = arrivals::arriving(&cluster.servers, &cluster.stars);
+    cluster.arriving = moves::arriving(&cluster.servers, &cluster.stars);
     *cluster.storage = Storage::of(&cluster.servers, &cluster.stars);
     let health = judge(&cluster);
     for line in &mut cluster.servers {
@@ -399,4 +394,108 @@ pub fn led_by(stars: &[StarLine], name: &str) -> String {
         })
         .collect();
     if led.is_empty() { "-".to_owned() } else { led.join(" ") }
+}
+
+// The requests of the status to single servers.
+
+/// Returns a client with one connection, and one timeout for everything.
+pub fn single_client(addr: &str, timeout: Duration, credentials: &Credentials) -> TcpClient {
+    TcpClient::new(addr.to_owned(), client_options(timeout, credentials))
+}
+
+fn client_options(timeout: Duration, credentials: &Credentials) -> ClientOptions {
+    let (connect_timeout, request_timeout, credentials) = (timeout, timeout, credentials.clone());
+    ClientOptions { pool_size: 1, connect_timeout, request_timeout, credentials, ..ClientOptions::default() }
+}
+
+/// Asks the server of this client for its status.
+pub async fn ask_through(client: &TcpClient) -> Result<ServerStatus, NetworkError> {
+    let unexpected = |reason: String| NetworkError::Unexpected { addr: client.addr().to_owned(), reason };
+    match client.call(&RequestBody::Status.into()).await? {
+        Response { body: ResponseBody::Status(text), .. } => {
+            serde_json::from_str(&text).map_err(|error| unexpected(error.to_string()))
+        }
+        Response { body: ResponseBody::Error(failure), .. } => Err(match failure.cause() {
+            Cause::Other => unexpected(failure.message),
+            cause => NetworkError::Unreachable {
+                addr: client.addr().to_owned(),
+                reason: failure.message,
+                cause,
+                retry_in_ms: 0,
+            },
+        }),
+        other => Err(unexpected(format!("{:?}", other.body))),
+    }
+}
+
+/// Has each server commit a write that changes nothing, once for each leader and set of members. Returns how those of a server failed.
+///
+/// It sends none while views change or a member has failed, because other problems then say more.
+pub async fn test_writes(
+    cluster: &ClusterStatus,
+    timeout: Duration,
+    credentials: &Credentials,
+) -> BTreeMap<String, String> {
+    let has_lease = |name: &String| cluster.statuses().any(|own| own.name == *name && own.lease_ms > 0);
+    let is_steady =
+        |star: &StarLine| star.leader.is_some() && star.on_the_way() == 0 && star.members.iter().all(has_lease);
+    if !cluster.stars.iter().all(is_steady) || cluster.needs_key(credentials) {
+        return BTreeMap::new();
+    }
+    let groups: BTreeMap<_, _> = cluster.stars.iter().map(|star| ((&star.leader, &star.members), star)).collect();
+    let mut writes = Vec::new();
+    for line in &cluster.servers {
+        let client = single_client(&line.addr, timeout, credentials);
+        for star in groups.values().filter(|star| star.members.contains(&line.name)) {
+            let write = test_write(client.clone(), StarId(star.id), timeout);
+            writes.push(async move { write.await.map(|failure| (line.name.clone(), failure)) });
+        }
+    }
+    join_all(writes).await.into_iter().flatten().collect()
+}
+
+/// Returns how a test write has failed. A view change or a server's stop is no evidence, and the next status shows either.
+async fn test_write(client: TcpClient, star: StarId, timeout: Duration) -> Option<String> {
+    match client.call(&ObjectRequest::TestWrite { star }.into()).await {
+        Ok(Response { body: ResponseBody::Error(failure), .. }) => {
+            let is_view_change = matches!(
+                failure.code,
+                ErrorCode::NotServing | ErrorCode::NoLease | ErrorCode::Unfinished | ErrorCode::Stopping
+            );
+            (!is_view_change).then(|| format!("was refused ({failure})"))
+        }
+        Err(NetworkError::TimedOut { .. }) => Some(format!("has not committed within {timeout:?}")),
+        _ => None,
+    }
+}
+
+// Reads system keys for the status, without delaying it in a cluster that has a problem.
+
+/// Connects and calls `request` within `timeout`. In a degraded cluster it waits only a quarter of that.
+pub(crate) async fn read_system_key<T>(
+    cluster: &ClusterStatus,
+    options: Options,
+    timeout: Duration,
+    request: impl AsyncFnOnce(StarClient) -> Result<T, String>,
+) -> Result<T, Unknown> {
+    let timeout = match judge(cluster).level {
+        Level::Ok => timeout,
+        Level::Degraded => timeout / 4,
+        Level::Unavailable => return Err(Unknown::Unavailable),
+    };
+    // The servers would count a refusal, which would alarm an operator.
+    let mut securities = cluster.statuses().filter_map(|own| own.security.as_ref());
+    if securities.any(|security| security.is_caller_restricted) || cluster.needs_key(&options.network.credentials) {
+        return Err(Unknown::NoRights);
+    }
+    let addrs: Vec<_> = cluster.servers.iter().filter(|line| line.state == UP).map(|line| line.addr.clone()).collect();
+    if addrs.is_empty() {
+        return Err(Unknown::Failed("no server is ready yet".to_owned()));
+    }
+    let call = async {
+        let client = StarClient::connect(&addrs, options).await.map_err(|error| error.to_string())?;
+        request(client).await
+    };
+    let result = tokio::time::timeout(timeout, Box::pin(call)).await.map_err(|_| Unknown::TimedOut(timeout))?;
+    result.map_err(Unknown::Failed)
 }

@@ -19,13 +19,12 @@ use star_core::config::units::parse_duration;
 use super::repo::{self, place::PlaceArgs};
 use crate::{
     args::{ConnectArgs, GlobalArgs},
-    atomic_file::{self, AtomicFile},
+    atomic_file::{self, AtomicFile, SyncingFile},
     backup_report::{FlawList, explain, key_or_record},
     connection,
     error::{CliError, CliResult, Exit},
     output,
     signals::Signals,
-    syncing_file::SyncingFile,
     value,
 };
 

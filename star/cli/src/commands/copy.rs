@@ -1,32 +1,33 @@
 //! `star cp` and `star sync`: copy files to objects, and objects to files. `DESIGN/files.md` has the rules that protect data.
 
 mod directory;
-mod exclude;
 mod files;
 mod job;
-mod location;
-mod named;
-mod objects;
-mod queue;
 mod report;
 mod tree;
 
-use std::{path::PathBuf, sync::Arc};
+use std::{
+    collections::BTreeSet,
+    fs,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
 use clap::Args;
+use star::StarClient;
 
 use self::{
-    exclude::Exclude,
-    job::{Compare, Context},
-    location::{Direction, SCHEME},
-    queue::Queue,
+    directory::Confined,
+    files::{Exclude, FileState},
+    job::{Compare, Context, Job, Queue},
     report::Report,
-    tree::Tree,
+    tree::{Tree, refuse_private},
 };
 use crate::{
     args::{ConnectArgs, GlobalArgs},
-    error::{CliError, CliResult},
+    error::{CliError, CliResult, Exit},
     interrupt::Interrupt,
+    output::printable,
     transfer::{self, AttributeArgs},
     value,
 };
@@ -119,7 +120,7 @@ pub(crate) fn cp(global: &GlobalArgs, args: &CpArgs) -> CliResult {
         let tree = Tree::new(&direction, exclude)?;
         return run(global, &args.common, &direction, Compare::Never, async |queue| tree.copy(queue).await);
     }
-    run(global, &args.common, &direction, Compare::Never, async |queue| named::copy(&direction, &exclude, queue).await)
+    run(global, &args.common, &direction, Compare::Never, async |queue| copy_named(&direction, &exclude, queue).await)
 }
 
 pub(crate) fn sync(global: &GlobalArgs, args: &SyncArgs) -> CliResult {
@@ -167,4 +168,166 @@ fn run(
         let result = work.await;
         queue.finish(result).await
     })
+}
+
+// Tells keys from paths in the arguments of a copy.
+
+/// The start of an argument that names a key.
+const SCHEME: &str = "star://";
+
+/// The sources and the target of a copy. There is at least one source.
+#[derive(Debug, PartialEq, Eq)]
+enum Direction {
+    Upload { paths: Vec<PathBuf>, key: String },
+    Download { keys: Vec<String>, path: PathBuf },
+}
+
+impl Direction {
+    fn parse(sources: &[PathBuf], target: &Path) -> Result<Self, CliError> {
+        let keys: Vec<Option<String>> = sources.iter().map(|source| key_of(source)).collect::<Result<_, _>>()?;
+        let keys: Vec<String> = keys.into_iter().flatten().collect();
+        match key_of(target)? {
+            Some(key) if keys.is_empty() => Ok(Self::Upload { paths: sources.to_vec(), key }),
+            None if keys.len() == sources.len() => Ok(Self::Download { keys, path: target.to_owned() }),
+            Some(_) => Err(CliError::usage("both the source and the target are keys; one must be a local path").hint(
+                "to copy an object within the cluster, run: star cp star://KEY FILE && star cp FILE star://OTHER",
+            )),
+            None if keys.is_empty() => Err(CliError::usage("neither the source nor the target is a key")
+                .hint(format!("write keys as {SCHEME}KEY, for example: star cp cat.jpg {SCHEME}photos/"))),
+            None => Err(CliError::usage("some sources are keys, and some are local paths")
+                .hint("copy in one direction at a time")),
+        }
+    }
+
+    /// Returns whether all sources are regular files.
+    fn has_only_files(&self) -> bool {
+        matches!(self, Self::Upload { paths, .. } if paths.iter().all(|path| path.is_file()))
+    }
+}
+
+/// Returns the key that an argument names, or `None` for a local path.
+fn key_of(argument: &Path) -> Result<Option<String>, CliError> {
+    let text = argument.to_string_lossy();
+    if let Some(key) = text.strip_prefix(SCHEME).or_else(|| text.strip_prefix("star:")) {
+        return match argument.to_str() {
+            Some(_) => Ok(Some(key.to_owned())),
+            None => Err(CliError::usage(format!("the key {key:?} is not valid UTF-8")).hint("choose another key")),
+        };
+    }
+    if text == "-" {
+        return Err(
+            CliError::usage("cp and sync do not use stdin or stdout").hint("use `star set KEY -` or `star get KEY`")
+        );
+    }
+    match text.split_once("://") {
+        Some((scheme, _)) if scheme.chars().all(|one| one.is_ascii_alphanumeric()) => {
+            Err(CliError::usage(format!("{text:?} is neither a local path nor a key"))
+                .hint(format!("write keys as {SCHEME}KEY")))
+        }
+        _ => Ok(None),
+    }
+}
+
+/// Returns the prefix of the keys in a folder: `photos` and `photos/` give `photos/`, and the root gives the empty prefix.
+fn folder_prefix(key: &str) -> String {
+    if key.is_empty() || key.ends_with('/') { key.to_owned() } else { format!("{key}/") }
+}
+
+// Plans `star cp` without `--recursive`: copies of single files or objects.
+
+/// Checks all sources, and then copies them.
+async fn copy_named(direction: &Direction, exclude: &Exclude, queue: &mut Queue) -> Result<(), CliError> {
+    let mut jobs = Vec::new();
+    match direction {
+        Direction::Upload { paths, key } => {
+            let is_folder = paths.len() > 1 || key.is_empty() || key.ends_with('/');
+            for path in paths.iter().filter(|path| !exclude.matches(last_name(&path.to_string_lossy()), false)) {
+                jobs.push(upload(path, key, is_folder)?);
+            }
+        }
+        Direction::Download { keys, path } => {
+            let is_folder = keys.len() > 1 || path.is_dir() || path.to_string_lossy().ends_with('/');
+            for key in keys.iter().filter(|key| !exclude.matches(last_name(key), false)) {
+                jobs.push(download(&queue.context.client, key, path, is_folder).await?);
+            }
+        }
+    }
+    let mut targets = BTreeSet::new();
+    if let Some(job) = jobs.iter().find(|job| !targets.insert(job.target())) {
+        let text = format!("two sources would be copied to {}", printable(&job.target()));
+        return Err(CliError::usage(text).hint("copy them one at a time, to different names"));
+    }
+    queue.context.progress.set_length(jobs.iter().map(Job::size).sum());
+    queue.context.progress.set_style(value::bar_style());
+    for job in jobs {
+        queue.push(job).await?;
+    }
+    Ok(())
+}
+
+fn last_name(path: &str) -> &str {
+    path.rsplit('/').next().unwrap_or(path)
+}
+
+fn upload(path: &Path, key: &str, is_folder: bool) -> Result<Job, CliError> {
+    let name = printable(&path.to_string_lossy());
+    let found = fs::metadata(path).map_err(|error| CliError::from(error).context(format!("cannot read {name}")))?;
+    if found.is_dir() {
+        return Err(CliError::usage(format!("{name} is a directory")).hint("add -r to copy the files below it"));
+    }
+    if !found.is_file() {
+        return Err(
+            CliError::usage(format!("{name} is not a regular file")).hint("stream it with `star set KEY @FILE`")
+        );
+    }
+    refuse_private(path)?;
+    let key = match path.file_name().and_then(|name| name.to_str()) {
+        _ if !is_folder => key.to_owned(),
+        Some(file_name) => folder_prefix(key) + file_name,
+        None => {
+            let error = CliError::new(format!("the name of {name} is not valid UTF-8, so it cannot be a key"));
+            return Err(error.hint("copy it alone, and name its whole key"));
+        }
+    };
+    Ok(Job::Upload { path: PathBuf::from(path), follow: true, state: FileState::of(&found), key, existing: None })
+}
+
+async fn download(client: &StarClient, key: &str, path: &Path, is_folder: bool) -> Result<Job, CliError> {
+    let found = if key.is_empty() { None } else { client.stat(key).await? };
+    let Some(info) = found else {
+        let error = CliError::new(format!("key {key:?} not found")).exit(Exit::NotFound);
+        let has_keys_below = !client.list(&folder_prefix(key), None, 1).await?.keys.is_empty();
+        return Err(if has_keys_below { error.hint("add -r to copy the keys below it") } else { error });
+    };
+    refuse_private(&if is_folder { path.join(last_name(key)) } else { path.to_owned() })?;
+    Ok(if is_folder {
+        Job::Download { key: key.to_owned(), info, target: Confined::new(path, last_name(key)) }
+    } else {
+        Job::DownloadAs { key: key.to_owned(), info, path: path.to_owned() }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(source: &str, target: &str) -> Option<Direction> {
+        Direction::parse(&[source.into()], Path::new(target)).ok()
+    }
+
+    #[test]
+    fn exactly_one_side_is_a_key() {
+        for (argument, key) in [("star://a/b", "a/b"), ("star:a", "a"), ("star://", ""), ("star:///a//", "/a//")] {
+            let upload = Direction::Upload { paths: vec!["./star:x".into()], key: key.to_owned() };
+            assert_eq!(parse("./star:x", argument), Some(upload));
+            assert_eq!(
+                parse(argument, "x"),
+                Some(Direction::Download { keys: vec![key.to_owned()], path: "x".into() })
+            );
+        }
+        for (source, target) in [("a", "b"), ("star:a", "star:b"), ("star:a", "s3://b"), ("-", "star:a")] {
+            assert_eq!(parse(source, target), None, "{source} {target}");
+        }
+        assert!(Direction::parse(&["a".into(), "star:b".into()], Path::new("c")).is_err());
+    }
 }

@@ -15,10 +15,10 @@ use star_core::config::units::parse_size;
 
 use crate::{
     args::{ConnectArgs, GlobalArgs},
+    atomic_file::SyncingFile,
     error::{CliError, CliResult, Exit},
     interrupt::Interrupt,
     output,
-    syncing_file::SyncingFile,
     transfer::{self, Download, LONG_BYTES},
     value::{self, JsonObject},
 };

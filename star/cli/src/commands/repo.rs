@@ -1,9 +1,7 @@
 //! `star repo`: creates, lists, verifies and prunes a backup repository.
 
 pub(super) mod backup;
-mod connect;
 mod list;
-mod passphrase;
 pub(super) mod place;
 pub(super) mod progress;
 mod prune;

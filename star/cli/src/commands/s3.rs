@@ -6,20 +6,24 @@ mod buckets;
 mod cluster;
 mod cluster_keys;
 pub(crate) mod deny_rules;
-mod forget;
 mod heartbeats;
 mod import;
-mod listen;
-mod report;
 mod rollback;
-mod secret;
 mod single;
 
-use std::{net::TcpListener, sync::Arc, time::Duration};
+use std::{
+    io,
+    net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener},
+    path::PathBuf,
+    sync::Arc,
+    time::Duration,
+};
 
+use serde_json::json;
 use star::{Options, StarClient, Transport};
 use star_core::{
     config::{Config, Located},
+    damage::shell_quoted,
     security::{DenyRule, KeyRecord},
 };
 use star_s3::{AccessKey, AccessLog, Gateway, Keys, Metrics, S3Error, Settings, StartingGateway, embedded::Service};
@@ -30,11 +34,11 @@ use tokio::{
 };
 use tracing::{info, warn};
 
-use self::{admin_key::AdminKey, args::S3Command, deny_rules::DenyRules, heartbeats::Heartbeats, report::Report};
+use self::{admin_key::AdminKey, args::S3Command, deny_rules::DenyRules, heartbeats::Heartbeats};
 pub(crate) use self::{
+    admin_key::generated_key,
     args::S3Args,
     cluster::check_admin,
-    secret::generated_key,
     single::{SingleSite, is_single_directory},
 };
 use super::serve::stdin_closes;
@@ -43,6 +47,8 @@ use crate::{
     args::GlobalArgs,
     connection,
     error::{CliError, CliResult, Exit},
+    output,
+    restart::path_word,
     signals::Signals,
 };
 
@@ -56,8 +62,8 @@ pub(crate) fn run(global: &GlobalArgs, args: &S3Args) -> CliResult {
         Some(S3Command::Quota(args)) => buckets::quota(global, args),
         Some(S3Command::Import(args)) => import::run(global, args),
         Some(S3Command::Rollback(args)) => rollback::run(global, args),
-        Some(S3Command::Forget(args)) => forget::run(global, args),
-        Some(S3Command::Secret(args)) => secret::run(global, args),
+        Some(S3Command::Forget(args)) => heartbeats::forget(global, args),
+        Some(S3Command::Secret(args)) => admin_key::print_secret(global, args),
         None => {
             args.check(global)?;
             if args.single { single::run(global, args) } else { cluster::run(global, args) }
@@ -250,6 +256,186 @@ async fn create_bucket_later(client: StarClient, name: String, enables_acls: boo
         tokio::time::sleep(BUCKET_RETRY_AFTER).await;
         if create_bucket(&client, &name, enables_acls).await.is_ok() {
             return info!(bucket = name, "the bucket exists now");
+        }
+    }
+}
+
+// The gateway's listening socket.
+
+const DEFAULT_PORT: &str = "9000";
+/// Clients that connect during the start wait in this queue.
+const BACKLOG: i32 = 4096;
+
+/// Completes the value of `--listen` to `HOST:PORT`.
+fn parse_listen(text: &str) -> Result<String, &'static str> {
+    if let Ok(ip) = text.trim_matches(['[', ']']).parse::<Ipv6Addr>() {
+        return Ok(format!("[{ip}]:{DEFAULT_PORT}"));
+    }
+    let (host, port) = match text.rsplit_once(':') {
+        Some(("", port)) => ("0.0.0.0", port),
+        Some(both) => both,
+        None if text.bytes().all(|byte| byte.is_ascii_digit()) => ("127.0.0.1", text),
+        None => (text, DEFAULT_PORT),
+    };
+    match port.parse::<u16>() {
+        Ok(port) if !host.contains('/') => Ok(format!("{host}:{port}")),
+        _ => Err("expected HOST:PORT, HOST, :PORT or PORT, with a port from 0 to 65535"),
+    }
+}
+
+/// Waits up to 5 s for a port that is in use. A killed process keeps it until the kernel has freed its memory.
+#[allow(clippy::disallowed_methods, reason = "nothing else runs on this thread yet")]
+fn bind_when_free(addr: &str) -> io::Result<TcpListener> {
+    for _ in 0..100 {
+        match TcpListener::bind(addr) {
+            Err(error) if error.kind() == io::ErrorKind::AddrInUse => std::thread::sleep(Duration::from_millis(50)),
+            bound => return bound,
+        }
+    }
+    TcpListener::bind(addr)
+}
+
+/// Binds the socket, and returns it with the URL for clients on this machine.
+fn bind(args: &S3Args) -> Result<(TcpListener, String), CliError> {
+    let listener = bind_when_free(&args.listen).map_err(|error| {
+        CliError::new(format!("cannot listen on {}: {error}", args.listen))
+            .hint("choose another address with --listen; `--listen 0` picks a free port")
+    })?;
+    rustix::net::listen(&listener, BACKLOG)?;
+    let bound = listener.local_addr()?;
+    if args.tls_cert.is_none() && !args.allow_plain_http && !bound.ip().to_canonical().is_loopback() {
+        warn!(
+            "serving plain HTTP at {bound}: others on the network can read objects in transit and replay requests. \
+             Add --tls-cert and --tls-key, or use a proxy with TLS"
+        );
+    }
+    let host = match bound {
+        SocketAddr::V4(_) if bound.ip().is_unspecified() => Ipv4Addr::LOCALHOST.to_string(),
+        SocketAddr::V6(_) if bound.ip().is_unspecified() => format!("[{}]", Ipv6Addr::LOCALHOST),
+        // A certificate is more likely to have the name than its address.
+        _ => args.listen.rsplit_once(':').unwrap_or_default().0.to_owned(),
+    };
+    let scheme = if args.tls_cert.is_some() { "https" } else { "http" };
+    Ok((listener, format!("{scheme}://{host}:{}", bound.port())))
+}
+
+// What `star s3` prints when it is ready.
+
+/// Returns whether stdout is certainly no log. A container engine also records the terminal of its first process.
+fn may_print_secret() -> bool {
+    output::stdout_is_terminal() && std::process::id() != 1
+}
+
+struct Report {
+    endpoint: String,
+    region: String,
+    key: Option<AdminKey>,
+    /// The directory with the generated key, if its secret must not be printed.
+    secret_directory: Option<PathBuf>,
+    /// The buckets that this start has created, or has found to exist already.
+    buckets: Vec<String>,
+    /// The data directory of `--single`.
+    directory: Option<PathBuf>,
+    is_temporary: bool,
+    /// False if a damaged journal blocks some keys.
+    is_ready: bool,
+}
+
+impl Report {
+    fn print(&self, json: bool, console: Option<&str>) -> io::Result<()> {
+        if json { output::json_line(&self.json(console)) } else { output::line(self.shell_lines(console).join("\n")) }
+    }
+
+    fn json(&self, console: Option<&str>) -> serde_json::Value {
+        let id = self.key.as_ref().map(|key| &key.id);
+        let mut line = json!({"endpoint": self.endpoint, "access_key": id, "buckets": self.buckets});
+        if let Some(AdminKey { secret, variable: None, .. }) = &self.key {
+            match &self.secret_directory {
+                Some(directory) => line["secret_file"] = directory.join(single::GENERATED_KEY).to_string_lossy().into(),
+                None => line["secret_key"] = secret.expose().into(),
+            }
+        }
+        if self.is_temporary {
+            line["temporary"] = true.into();
+        }
+        if let Some(directory) = &self.directory {
+            line["key_file"] = directory.join(single::KEY_FILE).to_string_lossy().into();
+            line["config"] = directory.join(single::CONFIG_FILE).to_string_lossy().into();
+        }
+        if !self.is_ready {
+            line["ready"] = false.into();
+        }
+        if let Some(url) = console {
+            line["console"] = url.into();
+        }
+        line
+    }
+
+    /// Returns comments and `export` commands, so that a shell can source the whole output.
+    fn shell_lines(&self, console: Option<&str>) -> Vec<String> {
+        let mut lines = vec![if self.is_ready {
+            format!("# S3 is ready at {}", self.endpoint)
+        } else {
+            format!(
+                "# S3 listens at {}, but is not ready: its journal is damaged. The log names the next step.",
+                self.endpoint
+            )
+        }];
+        lines.extend(console.map(|url| format!("# Web console: {url}")));
+        if !self.buckets.is_empty() {
+            lines.push(format!("# Buckets: {}", self.buckets.join(", ")));
+        }
+        if self.is_temporary {
+            lines.push("# This store is temporary: its objects are deleted at exit.".to_owned());
+        } else if let Some(directory) = &self.directory {
+            lines.push(format!("# The objects are kept in {}", output::printable(&directory.to_string_lossy())));
+        }
+        let mut variables = vec![("AWS_ENDPOINT_URL", self.endpoint.as_str())];
+        variables.extend(["AWS_REGION", "AWS_DEFAULT_REGION"].map(|name| (name, self.region.as_str())));
+        variables.extend(self.key.iter().map(|key| ("AWS_ACCESS_KEY_ID", key.id.as_str())));
+        let mut secret_word = None;
+        match &self.key {
+            Some(AdminKey { secret, variable: None, .. }) => {
+                let command =
+                    |directory: &PathBuf| format!("\"$({} s3 secret --data {})\"", program(), path_word(directory));
+                secret_word =
+                    Some(self.secret_directory.as_ref().map_or_else(|| shell_quoted(secret.expose()), command));
+            }
+            Some(AdminKey { variable: Some(name), .. }) => lines.push(format!("# The secret comes from {name}.")),
+            None => lines.push("# Sign requests with the id and secret in a key file of: star keys add".to_owned()),
+        }
+        let key_file = self.directory.as_ref().map(|directory| directory.join(single::KEY_FILE).display().to_string());
+        variables.extend(key_file.iter().map(|path| ("STAR_KEY_FILE", path.as_str())));
+        lines.extend(variables.iter().map(|(name, value)| format!("export {name}={}", shell_quoted(value))));
+        lines.extend(secret_word.map(|word| format!("export AWS_SECRET_ACCESS_KEY={word}")));
+        lines
+    }
+}
+
+/// Returns this program as a word for a shell, whose `PATH` may lack it.
+fn program() -> String {
+    std::env::current_exe().map_or_else(|_| "star".to_owned(), |path| path_word(&path))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_missing_host_or_port_has_a_default() {
+        for (text, address) in [
+            ("0", "127.0.0.1:0"),
+            (":80", "0.0.0.0:80"),
+            ("localhost", "localhost:9000"),
+            ("127.0.0.2:1", "127.0.0.2:1"),
+            ("::", "[::]:9000"),
+            ("[::1]", "[::1]:9000"),
+            ("[::1]:80", "[::1]:80"),
+        ] {
+            assert_eq!(parse_listen(text).as_deref(), Ok(address));
+        }
+        for text in ["", ":", "65536", "localhost:http", "http://localhost:80"] {
+            assert!(parse_listen(text).is_err(), "{text}");
         }
     }
 }

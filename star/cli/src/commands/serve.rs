@@ -9,7 +9,7 @@ use star_journal::is_given_up;
 use tokio::sync::oneshot;
 use tracing::{info, warn};
 
-use super::server::recover::only_server;
+use super::server::recover;
 use crate::{
     admin::{self, AdminPort, DefaultPort},
     args::GlobalArgs,
@@ -149,7 +149,7 @@ pub(super) fn serve(
         // The search for damage opens the control plane's file for writing.
         let is_newer = matches!(error, StartError::NewerData { .. });
         let mut error = CliError::from(error);
-        if !is_newer && only_server::has_damaged_control_file(config, name) {
+        if !is_newer && recover::has_damaged_control_file(config, name) {
             let star = restart::client_command(global);
             error = error
                 .hint(format!("if this is the only server, `{star} server recover --name {name}` keeps all objects"));

@@ -15,7 +15,12 @@ use indicatif::ProgressBar;
 use star::{ByteRange, ClientError, ObjectInfo, ObjectReader, StarClient};
 
 use super::blocking;
-use crate::{atomic_file::AtomicFile, error::CliError, interrupt::Interrupt, output, syncing_file::SyncingFile};
+use crate::{
+    atomic_file::{AtomicFile, SyncingFile},
+    error::CliError,
+    interrupt::Interrupt,
+    output,
+};
 
 /// The most bytes that a command holds in memory as a whole, unless the servers accept longer values.
 const MEMORY_BYTES: u64 = 64 << 20;

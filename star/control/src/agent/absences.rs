@@ -6,10 +6,13 @@ use std::{
 };
 
 use star_core::{ids::ServerId, storage::Wait, time::Time};
+use tracing::{info, warn};
 
 use crate::{
-    plan::{Leaders, Placement},
-    view::{ClusterState, ServerRecord, Standing},
+    lease::LeaseConfig,
+    plan::{Leaders, Placement, SeenRenewed},
+    plane::Lease,
+    view::{ClusterState, ServerRecord, Standing, View},
 };
 
 /// A further write thread is expected for this many leases after its process has returned.
@@ -136,5 +139,137 @@ impl Absences {
             placement.capacities =
                 state.servers.iter().filter_map(|server| Some((server.id, *sizes.get(&server.name)?))).collect();
         }
+    }
+}
+
+// Logs when a peer is removed from its views because its lease has expired, and when it is back.
+
+/// What the agent has seen of its peers.
+#[derive(Debug, Default)]
+pub(super) struct ExpiredPeers {
+    /// The servers that were in a view at the last update, and were not about to leave it.
+    in_views: BTreeSet<ServerId>,
+    /// The servers that were logged as expired, and have had no lease since.
+    expired: BTreeSet<ServerId>,
+}
+
+impl ExpiredPeers {
+    /// Logs what has changed since the last update. `alive` are the servers that hold a lease.
+    pub(super) fn update(&mut self, me: ServerId, state: &ClusterState, alive: &BTreeSet<ServerId>) {
+        for server in state.servers.iter().filter(|server| server.id != me) {
+            let id = server.id;
+            let peer = &server.name;
+            let addr = &server.addr;
+            let is_in = |view: &View| view.is_member(id) || view.learners.contains(&id);
+            // A server that stops in order releases its lease, which is no failure.
+            let is_expected = matches!(server.standing, Standing::Active | Standing::Draining);
+            let stays = is_expected && state.stars.iter().any(|view| is_in(view) && !view.leaving.contains(&id));
+            if alive.contains(&id) && self.expired.remove(&id) {
+                info!(%peer, %addr, "a peer is back, and holds a lease again");
+            }
+            if stays {
+                self.in_views.insert(id);
+            } else if self.in_views.remove(&id) && is_expected && !alive.contains(&id) && self.expired.insert(id) {
+                warn!(%peer, %addr, "a peer's lease has expired, so it was removed from its views. Check that it runs, and \
+                     that it can reach the control plane");
+            }
+        }
+    }
+}
+
+// Records when each server last proved to be running, by renewing its lease.
+//
+// To hold a lease proves less: a new leader of the control plane extends all leases, also those of servers that have died.
+
+/// The renewals that successive lists of leases have shown.
+#[derive(Debug, Default)]
+pub(super) struct Renewals {
+    seen: SeenRenewed,
+    /// When the previous list was requested.
+    previous_request: Time,
+    /// For each server name, a time that precedes its latest known renewal.
+    renewed_after: BTreeMap<String, Time>,
+}
+
+impl Renewals {
+    /// Records a list of leases that was requested at `requested`.
+    pub(super) fn update(&mut self, requested: Time, leases: &[Lease]) {
+        let counts: Vec<u32> = leases.iter().map(|lease| self.seen.renewals(&lease.name)).collect();
+        self.seen.look(leases);
+        for (Lease { name, .. }, count) in leases.iter().zip(counts) {
+            if self.seen.renewals(name) > count {
+                self.renewed_after.insert(name.clone(), self.previous_request);
+            }
+        }
+        self.previous_request = requested;
+    }
+
+    /// Returns whether the server is known to have renewed its lease after `time`.
+    pub(super) fn has_renewed_after(&self, name: &str, time: Time) -> bool {
+        self.renewed_after.get(name).is_some_and(|after| *after >= time)
+    }
+}
+
+// Keeps the planner from replacing the other write threads of its own process after a pause.
+//
+// A pause ends the leases of all threads, and they acquire them again one after the other. To count a server as alive is always safe,
+// because a list of leases may be outdated anyway.
+
+/// How many leases the other threads have to acquire theirs.
+const GRACE_LEASES: u32 = 3;
+
+/// Until when the other write threads count as alive.
+#[derive(Debug, Default)]
+pub(super) struct Siblings {
+    grace_until: Time,
+}
+
+impl Siblings {
+    /// With less than this left of its own lease, that of another thread may have expired: it may be one renewal behind.
+    pub(super) fn remaining_min(lease: &LeaseConfig) -> Duration {
+        lease.renew_every().saturating_sub(lease.drift_margin)
+    }
+
+    /// Records that this thread's lease has lapsed, or nearly so.
+    pub(super) fn on_lapse(&mut self, now: Time, lease: &LeaseConfig) {
+        self.grace_until = now + lease.ttl * GRACE_LEASES;
+    }
+
+    /// Adds the threads that count as alive without a lease. One that is drained or stops may have released it.
+    pub(super) fn add_to(&self, alive: &mut BTreeSet<ServerId>, now: Time, state: &ClusterState, me: &ServerRecord) {
+        let is_sibling = |server: &&ServerRecord| {
+            server.id != me.id && server.machine_name() == me.machine_name() && server.pid == me.pid
+        };
+        if now < self.grace_until {
+            let siblings = state.servers.iter().filter(is_sibling);
+            alive.extend(siblings.filter(|server| server.standing.is_active()).map(|server| server.id));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_threads_of_this_process_count_and_only_after_a_lapse() {
+        let mut state = ClusterState::new("test-1", 1);
+        let servers = [("a", "", 7), ("a.1", "a", 7), ("a.2", "a", 6), ("b", "", 7)];
+        for (id, (name, machine, pid)) in (0..).zip(servers) {
+            let record = ServerRecord { name: name.into(), machine: machine.into(), pid, ..ServerRecord::default() };
+            state.servers.push(ServerRecord { id: ServerId(id), ..record });
+        }
+        let lease = LeaseConfig::default();
+        let at = |leases: u32| Time::ZERO + lease.ttl * leases;
+        let added = |siblings: &Siblings, now| {
+            let mut alive = BTreeSet::new();
+            siblings.add_to(&mut alive, now, &state, &state.servers[0]);
+            Vec::from_iter(alive)
+        };
+        let mut siblings = Siblings::default();
+        assert_eq!(added(&siblings, at(0)), []);
+        siblings.on_lapse(at(10), &lease);
+        assert_eq!(added(&siblings, at(12)), [ServerId(1)]);
+        assert_eq!(added(&siblings, at(13)), []);
     }
 }

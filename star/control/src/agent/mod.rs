@@ -8,15 +8,9 @@ mod absences;
 mod blocked_stars;
 mod bug;
 mod error;
-mod expired_peers;
 mod handover;
 mod knowledge;
 mod peer_reports;
-mod reluctance;
-mod renewals;
-mod siblings;
-mod spaces;
-mod spare;
 mod tend;
 mod watchdog;
 
@@ -38,24 +32,21 @@ use star_core::{
     view::{Impairment, Replayed, Symptom},
 };
 
-use self::{
-    absences::Absences,
-    bug::Planted,
-    handover::{Handover, handover_delay, has_stopping_peer, has_successor, marked_stopping, must_announce_stop},
-    knowledge::{Knowledge, Part},
-    peer_reports::PeerReports,
-    reluctance::Reluctance,
-    siblings::Siblings,
-    spare::is_available,
-    tend::{Asked, Calm, Tending, are_all_there},
-    watchdog::Watchdog,
-};
 pub use self::{
     absences::PlacementPolicy,
     bug::{Bug, SettingsBug, WitnessBug},
     error::{AgentError, RollbackError},
     handover::next_handover_step,
     knowledge::check_rollback,
+};
+use self::{
+    absences::{Absences, Siblings},
+    bug::Planted,
+    handover::{Handover, handover_delay, has_stopping_peer, has_successor, marked_stopping, must_announce_stop},
+    knowledge::{Knowledge, Part},
+    peer_reports::PeerReports,
+    tend::{Asked, Calm, Tending, are_all_there, is_available},
+    watchdog::{Reluctance, Watchdog},
 };
 use crate::{
     document::CLUSTER_KEY,
@@ -409,7 +400,7 @@ pub struct Agent {
     tending: Tending,
     peer_reports: PeerReports,
     absences: Absences,
-    measurements: spaces::Measurements,
+    measurements: tend::Measurements,
     settings: SettingsSource,
     handover: Handover,
     is_spare: bool,
@@ -442,7 +433,7 @@ impl Agent {
             tending: Tending::new(lease),
             peer_reports: PeerReports::default(),
             absences: Absences::default(),
-            measurements: spaces::Measurements::default(),
+            measurements: tend::Measurements::default(),
             settings: SettingsSource::Own,
             handover: Handover::NotStarted,
             is_spare: false,

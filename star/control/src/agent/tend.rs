@@ -9,15 +9,21 @@ use std::{
 use star_core::{
     damage::CopyReport,
     ids::{Epoch, Incarnation, ServerId, StarId},
+    space::Space,
     time::Time,
 };
 
-use super::{NEVER, ServerReport, blocked_stars::BlockedStars, expired_peers::ExpiredPeers, renewals::Renewals};
+use super::{
+    NEVER, ServerReport,
+    absences::{ExpiredPeers, Renewals},
+    blocked_stars::BlockedStars,
+};
 use crate::{
     lease::LeaseConfig,
+    plan::{MoveBug, Spaces},
     plane::{Lease, Revision},
     reach::ReachKeeper,
-    view::{ClusterState, ServerRecord, Standing},
+    view::{ClusterState, ServerRecord, Standing, View},
 };
 
 /// How far the agent is with the views.
@@ -181,6 +187,65 @@ impl Calm {
     }
 }
 
+// Turns the servers' published measurements into the planner's input, and waits briefly for those of servers that have just started.
+
+/// How long a server gets no star because its measurement is missing. One that is embedded in another program may never publish any.
+const MEASUREMENT_TIMEOUT: Duration = Duration::from_secs(5);
+
+#[derive(Debug, Default)]
+pub(super) struct Measurements {
+    /// By the servers' names. `None` if space does not count.
+    pub(super) published: Option<BTreeMap<String, Space>>,
+    /// When each running incarnation was first seen without a measurement.
+    missing_since: BTreeMap<(ServerId, Incarnation), Time>,
+    pub(super) bug: Option<MoveBug>,
+    /// This server's size in the latest plan; 0 if sizes did not count.
+    pub(super) size_bytes: u64,
+}
+
+impl Measurements {
+    pub(super) fn is_enabled(&self) -> bool {
+        self.published.is_some()
+    }
+
+    /// Returns the planner's input.
+    pub(super) fn update(&mut self, now: Time, state: &ClusterState, alive: &BTreeSet<ServerId>) -> Spaces {
+        let mut spaces = self.published.as_ref().map_or_default(|published| Spaces::new(state, alive, published));
+        spaces.bug = self.bug;
+        let running = alive.iter().filter_map(|id| state.server(*id)).filter(|_| self.published.is_some());
+        let missing = running.filter(|server| !spaces.is_known(server.id));
+        let since = |key| (key, self.missing_since.get(&key).copied().unwrap_or(now));
+        self.missing_since = missing.map(|server| since((server.id, server.incarnation))).collect();
+        let awaited = self.missing_since.iter().filter(|(_, since)| now.since(**since) < MEASUREMENT_TIMEOUT);
+        spaces.unmeasured = awaited.map(|((id, _), _)| *id).collect();
+        spaces
+    }
+}
+
+// Decides whether a server is a spare: it is in no star only because the planner has none for it. A spare is ready.
+
+/// Returns whether server `me` is in no view, although nothing keeps it out of the stars.
+///
+/// A server without which a star can never have its replicas is no spare. It may be waiting for space.
+pub(super) fn is_available(
+    state: &ClusterState,
+    me: ServerId,
+    replicas: Option<usize>,
+    alive: &BTreeSet<ServerId>,
+) -> bool {
+    let others = state.data_servers().filter(|other| !state.share_machine(other.id, me));
+    let machines: BTreeSet<&str> = others.map(ServerRecord::machine_name).collect();
+    let has_enough_others = replicas.is_some_and(|replicas| machines.len() >= replicas);
+    let could_join = |view: &View| {
+        (has_enough_others || view.members.iter().any(|id| state.share_machine(*id, me)))
+            && !view.is_member(me)
+            && !view.learners.contains(&me)
+            && view.holders().any(|id| alive.contains(&id))
+            && view.members.iter().all(|id| state.reach(*id, me))
+    };
+    state.server(me).is_some_and(|server| !server.lacks_journal()) && state.stars.iter().all(could_join)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -208,5 +273,18 @@ mod tests {
         restarted.servers[1].returning = Some(star_core::view::Returning::default());
         assert_eq!(tending.newcomers(at(399), &restarted, ttl), none, "it has started once more");
         assert_eq!(tending.newcomers(at(400), &state([1, 2, 2]), ttl), none, "by then it has a lease, or has ended");
+    }
+
+    #[test]
+    fn a_server_that_the_replicas_need_is_no_spare() {
+        let record = |id: u16| ServerRecord { id: ServerId(id), name: format!("s{id}"), ..ServerRecord::default() };
+        let state = ClusterState {
+            servers: (0..3).map(record).collect(),
+            stars: vec![View { members: vec![ServerId(0), ServerId(1)], ..View::default() }],
+            ..ClusterState::new("test-1", 1)
+        };
+        let alive: BTreeSet<ServerId> = (0..3).map(ServerId).collect();
+        let is_spare = |replicas: Option<usize>| is_available(&state, ServerId(2), replicas, &alive);
+        assert_eq!([Some(2), Some(3), None].map(is_spare), [true, false, false]);
     }
 }

@@ -178,8 +178,8 @@ fn memberships_spread_over_servers_that_come_and_away_from_those_that_are_draine
                     };
                     let copies = next.stars.iter().map(|view| view.serving().count() + view.leaving.len()).min();
                     assert!(copies >= Some(replicas), "a star has fewer copies than it should: {next:?}");
-                    let incoming = all.iter().map(|id| transfers::incoming(&next, *id, &all)).max();
-                    assert!(incoming <= Some(transfers::INCOMING_MAX), "a server receives too many stars: {next:?}");
+                    let incoming = all.iter().map(|id| moves::incoming(&next, *id, &all)).max();
+                    assert!(incoming <= Some(moves::INCOMING_MAX), "a server receives too many stars: {next:?}");
                     moves += 1;
                     assert!(moves < 3000, "it never rests");
                     state = next;

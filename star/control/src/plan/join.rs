@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use star_core::ids::{Epoch, ServerId, StarId};
 
 use super::{
-    Goal, ask_to_leave, chronicled, leave::stops, machines, named, reach::reaches_all_that_stay, transfers::may_begin,
+    Goal, ask_to_leave, chronicled, leave::stops, machines, moves::may_begin, named, reach::reaches_all_that_stay,
 };
 use crate::view::ClusterState;
 

@@ -168,9 +168,9 @@ fn a_drain_uses_all_receivers_within_the_bounds() {
         let next = plan(&state, &wanted(64, Some(replicas)), &ids(servers)).expect("a plan");
         next.stars.iter().map(|view| view.learners.len()).sum::<usize>()
     };
-    assert_eq!(learners(1, 2), transfers::INCOMING_MAX);
-    assert_eq!(learners(1, 8), transfers::OUTGOING_MAX);
-    assert!((7..=3 * transfers::OUTGOING_MAX).contains(&learners(3, 8)));
+    assert_eq!(learners(1, 2), moves::INCOMING_MAX);
+    assert_eq!(learners(1, 8), moves::OUTGOING_MAX);
+    assert!((7..=3 * moves::OUTGOING_MAX).contains(&learners(3, 8)));
 }
 
 #[test]

@@ -1,22 +1,24 @@
 //! Moves stars away from servers that are drained, across zones, and to servers that have few. The new member copies the star before the
-//! old one leaves. Several stars move at once, within the bounds of [`super::transfers`].
+//! old one leaves. Several stars move at once, within [`INCOMING_MAX`] and [`OUTGOING_MAX`].
 
 use std::{
     cmp::{Ordering, Reverse},
-    collections::{BTreeSet, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
 };
 
-use star_core::ids::ServerId;
+use star_core::{
+    ids::{ServerId, StarId},
+    space::Space,
+};
 
 use super::{
-    Goal, ask_to_leave,
-    fit::MoveBug,
+    Goal, Placement, PlanConfig, ask_to_leave,
+    fit::{MoveBug, Shortage, Spaces},
     join::takes_replicas,
-    machines,
-    placement::is_draining,
+    machines, named,
+    placement::{Loads, is_draining},
+    plan_with,
     reach::reaches_all_that_stay,
-    surplus::{Projection, neighbours},
-    transfers::{incoming, may_begin},
     wanted_members,
 };
 use crate::view::{ClusterState, View};
@@ -175,4 +177,202 @@ pub(super) fn spread_members(state: &mut ClusterState, goal: &Goal<'_>, alive: &
             }
         }
     }
+}
+
+// Bounds the moves that run at once, for each receiver and each source. Copies that restore a star's replicas count, but never wait.
+
+/// How many stars a server receives at once. They share its rate limit, so the second only fills the pauses between the steps of a move.
+pub(super) const INCOMING_MAX: usize = 2;
+
+/// How many copies a server sends at once. The serving members of a star share each of its copies equally.
+pub(super) const OUTGOING_MAX: usize = 4;
+
+/// The units of one copy. Most numbers of members divide it.
+const SHARES: usize = 60;
+
+fn receivers(view: &View) -> impl Iterator<Item = &ServerId> {
+    view.learners.iter().chain(&view.joining)
+}
+
+/// Counts the stars that a server is receiving. One without a running holder sends nothing.
+pub(super) fn incoming(state: &ClusterState, id: ServerId, alive: &BTreeSet<ServerId>) -> usize {
+    let views = state.stars.iter().filter(|view| receivers(view).any(|receiver| *receiver == id));
+    views.filter(|view| view.holders().any(|holder| alive.contains(&holder))).count()
+}
+
+/// Returns whether `receiver` and the members of a star can take part in another move now. An empty star needs no bandwidth.
+pub(super) fn may_begin(
+    state: &ClusterState,
+    view: &View,
+    receiver: ServerId,
+    goal: &Goal<'_>,
+    alive: &BTreeSet<ServerId>,
+) -> bool {
+    let share = |view: &View| SHARES / view.serving().count().max(1);
+    let outgoing = |source: ServerId| -> usize {
+        state.stars.iter().filter(|view| view.serves(source)).map(|view| receivers(view).count() * share(view)).sum()
+    };
+    goal.placement.spaces.has_bug(MoveBug::ReceiverUnbounded)
+        || goal.placement.spaces.is_empty_star(view.star)
+        || incoming(state, receiver, alive) < INCOMING_MAX
+            && view.serving().all(|source| outgoing(source) + share(view) <= OUTGOING_MAX * SHARES)
+}
+
+// Chooses the member that each moving star gives up, so that the loads are as even as the moves in flight allow.
+//
+// This is an optimal semi-matching of stars to members. It stays optimal when one star gives up its member, so moves may end in any order.
+
+/// A star with a member or learner too many.
+struct Choice {
+    star: StarId,
+    candidates: Vec<ServerId>,
+    chosen: ServerId,
+}
+
+/// The cluster once each star with a surplus has given up one member.
+pub(super) struct Projection<'p> {
+    pub(super) loads: Loads<'p>,
+    choices: Vec<Choice>,
+}
+
+/// Returns those of `servers` that share a machine with another one.
+pub(super) fn neighbours(state: &ClusterState, servers: &[ServerId]) -> Vec<ServerId> {
+    let has_neighbour = |id: &ServerId| servers.iter().any(|one| one != id && state.share_machine(*one, *id));
+    servers.iter().copied().filter(has_neighbour).collect()
+}
+
+/// Returns the active servers of which a star can give up one: of one machine, or else of the zones with the most members.
+fn candidates(state: &ClusterState, view: &View, goal: &Goal<'_>, wanted: usize) -> Vec<ServerId> {
+    let staying: Vec<ServerId> = named(view).filter(|id| !view.leaving.contains(id) && state.is_active(*id)).collect();
+    let is_misplaced = |id: &ServerId| goal.threads.is_misplaced(view.star, *id);
+    let members = match neighbours(state, &staying) {
+        neighbours if neighbours.iter().any(is_misplaced) => neighbours.into_iter().filter(is_misplaced).collect(),
+        neighbours if !neighbours.is_empty() => neighbours,
+        _ if staying.len() > wanted => staying,
+        _ => return Vec::new(),
+    };
+    let largest = goal.zones.largest_count(&members);
+    members.iter().copied().filter(|id| goal.zones.count(&members, *id) == largest).collect()
+}
+
+impl<'p> Projection<'p> {
+    /// Gives up the member with the most stars for its size. Among equals, the leader stays.
+    pub(super) fn new(state: &ClusterState, goal: &Goal<'p>, wanted: usize) -> Self {
+        let mut loads = goal.placement.loads(state);
+        let mut choices = Vec::new();
+        for view in &state.stars {
+            let candidates = candidates(state, view, goal, wanted);
+            let rank = |id: &ServerId| (Reverse(loads.of_giver(*id)), *id == view.leader, Reverse(*id));
+            if let Some(chosen) = candidates.iter().copied().min_by_key(rank) {
+                loads.change(chosen, -1);
+                choices.push(Choice { star: view.star, candidates, chosen });
+            }
+        }
+        let mut projection = Self { loads, choices };
+        let servers: Vec<ServerId> = state.servers.iter().map(|server| server.id).collect();
+        while servers.iter().any(|start| projection.improve(*start)) {}
+        projection
+    }
+
+    /// Returns the member that a star gives up.
+    pub(super) fn leaver(&self, star: StarId) -> Option<ServerId> {
+        self.choices.iter().find(|choice| choice.star == star).map(|choice| choice.chosen)
+    }
+
+    /// Looks for an alternating path: `start` keeps a star, and one with a higher load gives one up instead.
+    fn improve(&mut self, start: ServerId) -> bool {
+        // For each server that is reached: the choice that would pass to it.
+        let mut reached = BTreeMap::from([(start, usize::MAX)]);
+        let mut queue = VecDeque::from([start]);
+        while let Some(server) = queue.pop_front() {
+            if self.loads.of_giver(server) > self.loads.of_taker(start) {
+                self.loads.change(start, 1);
+                self.loads.change(server, -1);
+                let mut next = server;
+                while next != start {
+                    next = std::mem::replace(&mut self.choices[reached[&next]].chosen, next);
+                }
+                return true;
+            }
+            for (index, choice) in self.choices.iter().enumerate().filter(|(_, choice)| choice.chosen == server) {
+                let new: Vec<ServerId> =
+                    choice.candidates.iter().copied().filter(|id| !reached.contains_key(id)).collect();
+                reached.extend(new.iter().map(|id| (*id, index)));
+                queue.extend(new);
+            }
+        }
+        false
+    }
+}
+
+// Predicts the remaining moves, by running the planner as if each copy ended at once.
+
+/// The most plans of one prediction.
+const PLANS_MAX: usize = 2_000;
+
+/// A copy of a star that a server has yet to finish.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Move {
+    /// The star.
+    pub star: StarId,
+    /// The server that receives it.
+    pub receiver: ServerId,
+    /// The bytes that the receiver lacks.
+    pub bytes: u64,
+    /// Why it does not begin; `None` if it has begun, or will.
+    pub shortage: Option<Shortage>,
+}
+
+/// Returns the moves that are in flight, those that will follow, and those that wait for space. `spaces` is by the servers' names.
+pub fn forecast(
+    state: &ClusterState,
+    replicas: Option<usize>,
+    alive: &BTreeSet<ServerId>,
+    placement: &Placement,
+    spaces: &BTreeMap<String, Space>,
+) -> Vec<Move> {
+    let wanted =
+        PlanConfig { stars: state.stars.len() as u16, initial_servers: usize::MAX, replicas, follow_alive: true };
+    let limited = Placement { spaces: Spaces::new(state, alive, spaces), ..placement.clone() };
+    let describe = |(star, receiver): (StarId, ServerId), shortage| Move {
+        star,
+        receiver,
+        bytes: limited.spaces.missing(star, receiver).bytes,
+        shortage,
+    };
+    let (end, fitting) = run(state.clone(), &wanted, alive, &limited);
+    let mut moves: Vec<Move> = fitting.into_iter().map(|copy| describe(copy, None)).collect();
+    for (star, receiver) in run(end.clone(), &wanted, alive, placement).1 {
+        let shortage = limited.spaces.shortage(&end, &end.stars[usize::from(star.0)], receiver, replicas);
+        moves.extend(shortage.map(|shortage| describe((star, receiver), Some(shortage))));
+    }
+    moves
+}
+
+/// Plans until no member changes. Returns the last state, and the copies on the way there.
+fn run(
+    mut state: ClusterState,
+    wanted: &PlanConfig,
+    alive: &BTreeSet<ServerId>,
+    placement: &Placement,
+) -> (ClusterState, BTreeSet<(StarId, ServerId)>) {
+    let mut copies = BTreeSet::new();
+    for round in 0..PLANS_MAX {
+        // The first plan comes before any copy ends, because it may cancel some.
+        let next = plan_with(&state, wanted, alive, placement);
+        let is_same = |(old, new): (&View, &View)| named(old).eq(named(new)) && old.leaving == new.leaving;
+        if round > 0 && next.as_ref().is_none_or(|next| state.stars.iter().zip(&next.stars).all(is_same)) {
+            break;
+        }
+        state = next.unwrap_or(state);
+        for view in state.stars.iter_mut().filter(|view| view.serving().any(|id| alive.contains(&id))) {
+            copies.extend(view.learners.iter().chain(&view.joining).map(|id| (view.star, *id)));
+            let leaving = std::mem::take(&mut view.leaving);
+            view.members.append(&mut view.learners);
+            view.members.retain(|id| !leaving.contains(id));
+            view.members.sort();
+            view.joining.clear();
+        }
+    }
+    (state, copies)
 }

@@ -11,7 +11,7 @@ use star_core::{
     view::Impairment,
 };
 
-use super::{chronicled, named, recovery::restart::is_in_view, resume, take_out};
+use super::{chronicled, left, named, recovery::restart::is_in_view, take_out};
 use crate::{
     plane::Lease,
     view::{Claim, ClusterState, ServerRecord, Standing, View},
@@ -52,7 +52,7 @@ pub fn registered(state: &ClusterState, me: &ServerRecord, alive: &BTreeSet<Serv
     next.servers[known] = record;
     bound_claims(&mut next);
     if new_life {
-        resume::resume(&mut next, state, alive, Some(id));
+        left::resume(&mut next, state, alive, Some(id));
         let me_alone = BTreeSet::from([id]);
         for star in 0..next.stars.len() {
             let is_resumed = next.stars[star].resumed != state.stars[star].resumed;

@@ -275,7 +275,7 @@ fn ended(known: &[(u16, [u64; 4])]) -> ClusterState {
 /// The servers whose stores certainly hold everything.
 fn certain(known: &[(u16, [u64; 4])]) -> Vec<u16> {
     let state = ended(known);
-    resume::proven(&state, &state.stars[0]).into_iter().map(|(id, _)| id.0).collect()
+    left::proven(&state, &state.stars[0]).into_iter().map(|(id, _)| id.0).collect()
 }
 
 #[test]

@@ -11,9 +11,7 @@
 //! The braces keep all keys of a cluster on one node of a Redis that is spread over several.
 
 mod connection;
-mod failure;
 mod files;
-mod url;
 
 use std::{
     collections::BTreeMap,
@@ -26,11 +24,8 @@ use ::redis::{RedisResult, Script, ScriptInvocation};
 use bytes::Bytes;
 use star_core::ids::Incarnation;
 
+use self::connection::{Connections, Live, failure};
 pub use self::files::{RedisFiles, RedisFilesError};
-use self::{
-    connection::{Connections, Live},
-    failure::failure,
-};
 use crate::{
     ControlPlane,
     plane::{

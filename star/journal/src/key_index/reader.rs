@@ -1,6 +1,11 @@
 //! Threads that read key indexes, so that the server's thread does not wait for the disk.
 
-use std::{cell::RefCell, collections::VecDeque, sync::Arc, thread::JoinHandle};
+use std::{
+    cell::RefCell,
+    collections::{BTreeMap, VecDeque},
+    sync::Arc,
+    thread::{self, JoinHandle},
+};
 
 use parking_lot::{Condvar, Mutex};
 use star_core::{
@@ -9,9 +14,9 @@ use star_core::{
 };
 use tracing::warn;
 
-use super::{IndexTree, Interval, KeyRange, Record, RemovedKeys, scan::Recorder};
+use super::{IndexTree, Interval, KeyRange, Record, RemovedKeys, cursor::Recorder, tag, tagged};
 use crate::{
-    Event,
+    Event, Journal,
     shared::{RETRY_PAUSE, Shared},
 };
 
@@ -227,4 +232,45 @@ fn record_scan(scan: &KeyScan, sources: &[ScanSource]) -> Result<Vec<(StarId, Ve
     });
     let (recorders, _, result) = state.into_inner();
     result.map(|()| recorders.into_iter().map(|(star, recorder)| (star, recorder.intervals)).collect())
+}
+
+// Reads keys of the indexes in parallel with a replay, which would otherwise wait for the disk once for each logged write.
+
+/// The most reads in flight.
+const READ_AHEAD_THREADS: usize = 8;
+
+/// A thread takes this many keys at once.
+const BATCH_KEYS: usize = 32;
+
+/// Implements [`Journal::with_read_ahead`].
+pub(crate) fn with_read_ahead<T>(
+    journal: &Journal,
+    keys: impl Iterator<Item = (StarId, Key)> + Send,
+    replay: impl FnOnce() -> T,
+) -> T {
+    let trees: BTreeMap<StarId, &IndexTree> = journal.indexes().map(|(tree, _)| (tree.star, &**tree)).collect();
+    if trees.is_empty() {
+        return replay();
+    }
+    let remaining = Mutex::new(Some(keys));
+    let next_batch = || {
+        let batch: Vec<_> = remaining.lock().as_mut()?.take(BATCH_KEYS).collect();
+        (!batch.is_empty()).then_some(batch)
+    };
+    let read_all = || {
+        for (star, key) in std::iter::from_fn(next_batch).flatten() {
+            if let Some(tree) = trees.get(&star) {
+                drop(tree.read(&tagged(tag::OBJECT, key.as_str().as_bytes())));
+            }
+        }
+    };
+    thread::scope(|scope| {
+        for _ in 0..READ_AHEAD_THREADS {
+            // The replay is only slower if a thread cannot start.
+            drop(thread::Builder::new().name("index-reads".into()).spawn_scoped(scope, read_all));
+        }
+        let result = replay();
+        *remaining.lock() = None;
+        result
+    })
 }

@@ -7,8 +7,8 @@ use std::{io, path::Path, sync::Arc};
 use star_core::{Clock, StarId, message::from_postcard, object::Catalog, planted::is_planted};
 
 use super::{
-    FORMAT, Header, IndexTree, files, is_transient, malformed,
-    manifest::{DamagedFile, Manifest, RecoveredManifest},
+    FORMAT, Header, IndexTree, is_transient, malformed,
+    manifest::{self, DamagedFile, Manifest, RecoveredManifest},
     rebuild::TableList,
     registry::DAMAGED_ID,
     tag,
@@ -120,7 +120,7 @@ pub(crate) fn attach_indexes(
 pub(crate) fn is_newer(star: StarId, id: u64, path: &Path) -> bool {
     let Ok(RecoveredManifest { manifest, header, .. }) = RecoveredManifest::read(path, 0) else { return false };
     let stored = || {
-        let mirror = files::mirror(path, &manifest).ok()?;
+        let mirror = manifest::mirror(path, &manifest).ok()?;
         let header = IndexTree::open(star, id, mirror.path()).ok()?.read(&[tag::HEADER]).ok()??;
         Some(header.to_vec())
     };
@@ -147,7 +147,7 @@ pub(crate) fn open_replaced_indexes(directory: &Directory, listing: &Listing) ->
 pub(super) fn open(star: StarId, pointer: Pointer, path: &Path, access: Access) -> io::Result<OpenIndex> {
     let RecoveredManifest { manifest, header: copied_header, damaged } =
         RecoveredManifest::read(path, pointer.manifest)?;
-    let mirror = (access == Access::Read).then(|| files::mirror(path, &manifest)).transpose()?;
+    let mirror = (access == Access::Read).then(|| manifest::mirror(path, &manifest)).transpose()?;
     if access == Access::Write && damaged == Some(DamagedFile::Original) {
         manifest.write(path)?;
     }
@@ -211,7 +211,7 @@ pub(super) fn open_tree(
     };
     let tables = TableList::read(path, manifest.number)?;
     let damaged = tables.damaged_tables()?;
-    let names: Vec<String> = damaged.iter().map(|table| format!("{}/{table}", files::TABLES)).collect();
+    let names: Vec<String> = damaged.iter().map(|table| format!("{}/{table}", manifest::TABLES)).collect();
     let what = match &names[..] {
         [] => return Err(error),
         names if is_io_error(&error) => {

@@ -10,9 +10,9 @@ use lsm_tree::{InternalValue, SeqNo, Table, table::Writer};
 use tracing::debug;
 
 use super::{
-    CACHE, OPEN_FILES,
-    files::TABLES,
-    into_io, tag,
+    CACHE, OPEN_FILES, into_io,
+    manifest::TABLES,
+    tag,
     tree::{Tree, set_obsolete},
 };
 

@@ -16,7 +16,7 @@ use super::{
     sim_fs::{Crash, SimFs, Site},
     summary, wait_until,
 };
-use crate::{Journal, JournalError, JournalOptions, directory::Directory, scrub_position::ScrubPosition};
+use crate::{Journal, JournalError, JournalOptions, directory::Directory, scrubber::ScrubPosition};
 
 /// Values of `sync_within` with which a journal syncs almost at once, or only when it starts a new log file.
 const QUICKLY: Option<Duration> = Some(Duration::from_millis(1));

@@ -11,7 +11,7 @@ use std::{
 
 use bytes::Bytes;
 
-use super::{Cursor, Disk, Spot, ValueLog, ranges};
+use super::{Cursor, Disk, Spot, ValueLog, location};
 use crate::{
     directory::Name,
     fs::{BLOCK, Mode},
@@ -65,11 +65,11 @@ impl LentRecord {
     }
 
     fn unpadded_bytes(&self) -> usize {
-        self.key.len() + self.value.len() + self.digest.map_or(0, |_| ranges::checksum_bytes(self.value.len()))
+        self.key.len() + self.value.len() + self.digest.map_or(0, |_| location::checksum_bytes(self.value.len()))
     }
 
     fn checksums(&self) -> Vec<u8> {
-        self.digest.map_or_default(|digest| ranges::block_checksums(&self.value, digest))
+        self.digest.map_or_default(|digest| location::block_checksums(&self.value, digest))
     }
 
     /// Returns its location.

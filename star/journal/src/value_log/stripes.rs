@@ -4,7 +4,7 @@ use std::sync::{Arc, atomic::Ordering::Relaxed};
 
 use bytes::Bytes;
 
-use super::{Appending, Cursor, Disk, LentRecord, Spot, ValueLog, ranges};
+use super::{Appending, Cursor, Disk, LentRecord, Spot, ValueLog, location};
 
 /// Records stay on one disk for this long, so that a batch of short ones needs few syncs.
 const UNIT_BYTES: usize = 1 << 20;
@@ -76,7 +76,7 @@ impl Stripes {
 
     /// Reserves the location for a record, which is a key and its value, and appends the checksums of the value's blocks to it.
     pub fn place(&mut self, files: &ValueLog, record: &mut Vec<u8>, key_bytes: usize, digest: u64) -> Spot {
-        let checksums = ranges::block_checksums(&record[key_bytes..], digest);
+        let checksums = location::block_checksums(&record[key_bytes..], digest);
         record.extend(checksums);
         self.take(files, record.len(), |_, cursor| cursor.take(record.len()), |spot| *spot)
     }

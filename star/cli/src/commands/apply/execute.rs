@@ -1,13 +1,21 @@
 //! Carries out the plan of `star apply`: first the buckets and new denies, then all keys in one write, and then the removals.
 
-use std::collections::BTreeSet;
+use std::{
+    collections::BTreeSet,
+    fs::{self, File},
+    io::{self, Write},
+    path::{Path, PathBuf},
+};
 
 use serde_json::{Value, json};
-use star_core::security::Keyring;
+use star_core::{
+    durable_file::sync_parent,
+    security::{KeyFile, KeyRecord, Keyring},
+};
 use star_import::site::{GeneratedKey, Plan, Run};
 use star_s3::buckets::DenyStore;
 
-use super::{SiteFile, cluster::Cluster, key_files};
+use super::{Cluster, SiteFile};
 use crate::{
     atomic_file::AtomicFile,
     commands::{
@@ -57,7 +65,7 @@ impl<'a> Execution<'a> {
             if !paths.insert(path.clone()) {
                 return Err(refused("another key has that file too"));
             }
-            if key_files::is_taken(&path, record) {
+            if is_taken(&path, record) {
                 return Err(refused("that file exists, and is never replaced. Remove it if its key is revoked"));
             }
             if !is_dry {
@@ -110,7 +118,7 @@ impl<'a> Execution<'a> {
             Ok(())
         };
         let paths: Vec<_> = plan.generated.iter().map(|key| self.file.resolve(&key.path)).collect();
-        paths.iter().try_for_each(|path| key_files::mark_pending(path))?;
+        paths.iter().try_for_each(|path| mark_pending(path))?;
         if let Err(error) = Box::pin(admin.change_keys(replace)).await {
             // The write may have taken effect without a response.
             match admin.read().await {
@@ -125,10 +133,10 @@ impl<'a> Execution<'a> {
         for (key, path) in plan.generated.iter().zip(paths) {
             content.id.clone_from(&key.record.id);
             content.secret = key.record.secret.clone();
-            let path = if key_files::has_key(&path, &key.record) {
-                key_files::clear_pending(&path).map(|()| path)
+            let path = if has_key(&path, &key.record) {
+                clear_pending(&path).map(|()| path)
             } else {
-                key_files::write(&path, &content)
+                write_key_file(&path, &content)
             }?;
             output::note(format!("wrote {}", path.display()));
             self.key_files.push(path.to_string_lossy().into_owned());
@@ -163,4 +171,84 @@ impl<'a> Execution<'a> {
         }
         Ok(())
     }
+}
+
+// Writes the files of the keys that `star apply` generates.
+//
+// An empty `FILE.pending` exists from before the key's creation until its file is written. So the next run completes an interrupted one,
+// but does not write a file again that the user has moved away.
+
+fn marker(path: &Path) -> PathBuf {
+    path.with_added_extension("pending")
+}
+
+fn cannot_write(path: &Path, error: &io::Error) -> CliError {
+    CliError::new(format!("cannot write {}: {error}", path.display()))
+}
+
+fn is_empty_file(path: &Path) -> bool {
+    fs::symlink_metadata(path).is_ok_and(|file| file.is_file() && file.len() == 0)
+}
+
+pub(super) fn is_pending(path: &Path) -> bool {
+    is_empty_file(&marker(path))
+}
+
+fn mark_pending(path: &Path) -> Result<(), CliError> {
+    let marker = marker(path);
+    if is_pending(path) {
+        return Ok(());
+    }
+    File::create_new(&marker).and_then(|_| sync_parent(&marker)).map_err(|error| cannot_write(&marker, &error))
+}
+
+/// It needs no sync: a marker that returns only makes the next run check the file.
+fn clear_pending(path: &Path) -> Result<(), CliError> {
+    let marker = marker(path);
+    fs::remove_file(&marker).map_err(|error| CliError::new(format!("cannot remove {}: {error}", marker.display())))
+}
+
+pub(super) fn has_key(path: &Path, key: &KeyRecord) -> bool {
+    path.is_file() && KeyFile::read(path).is_ok_and(|file| file.id == key.id && file.secret == key.secret)
+}
+
+/// Returns whether another file than this key's has the path.
+pub(super) fn is_taken(path: &Path, key: &KeyRecord) -> bool {
+    fs::symlink_metadata(path).is_ok() && !has_key(path, key) && !is_reserved(path)
+}
+
+/// Returns whether an interrupted run has left the empty file that reserves the name.
+fn is_reserved(path: &Path) -> bool {
+    is_pending(path) && is_empty_file(path)
+}
+
+/// Removes the temporary files of interrupted runs. The cluster has the secret in them.
+fn remove_leftovers(path: &Path) -> io::Result<()> {
+    if is_reserved(path) {
+        fs::remove_file(path)?;
+    }
+    let prefix = format!("{}.", path.file_name().unwrap_or_default().to_string_lossy());
+    for entry in fs::read_dir(Path::new(".").join(path.parent().unwrap_or(path)))? {
+        let entry = entry?;
+        let name = entry.file_name();
+        let pid = name.to_str().and_then(|name| name.strip_prefix(&prefix)?.strip_suffix(".part"));
+        if pid.is_some_and(|pid| pid.parse::<u32>().is_ok()) {
+            fs::remove_file(entry.path())?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the file's path. That is another one if the planned name was taken meanwhile.
+pub(super) fn write_key_file(path: &Path, content: &KeyFile) -> Result<PathBuf, CliError> {
+    let text = serde_json::to_string_pretty(content)? + "\n";
+    let write = || {
+        remove_leftovers(path)?;
+        let mut file = AtomicFile::create(path)?;
+        file.write_all(text.as_bytes())?;
+        file.finish_without_replacing("new")
+    };
+    let other = write().map_err(|error| cannot_write(path, &error))?;
+    clear_pending(path)?;
+    Ok(other.unwrap_or_else(|| path.to_owned()))
 }

@@ -16,7 +16,7 @@ use rustix::{
 };
 use star_core::session::random_number;
 
-use crate::file_access;
+use crate::atomic_file;
 
 /// Linux's limit on one component of a path.
 const NAME_BYTES_MAX: usize = 255;
@@ -78,7 +78,7 @@ impl Confined {
         let file = open_at(&parent, &part, OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL, mode)?;
         let new = NewFile { file, parent, name: name.to_owned(), part: Some(part) };
         if let Some(replaced) = replaced {
-            file_access::inherit(&new.file, &self.root.join(&self.path), replaced)?;
+            atomic_file::inherit_access(&new.file, &self.root.join(&self.path), replaced)?;
         }
         Ok(new)
     }

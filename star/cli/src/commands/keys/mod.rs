@@ -5,27 +5,33 @@ mod change;
 pub(crate) mod clients;
 pub(crate) mod credentials;
 pub(crate) mod denies;
-mod edit;
-mod flags;
 pub(crate) mod import;
-mod list;
 mod minio;
-mod require;
-mod rotate;
-mod secrets;
 
-use std::{path::PathBuf, time::Duration};
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
-use clap::{Args, Subcommand};
+use clap::{Args, Subcommand, ValueEnum};
 use serde_json::json;
-use star_core::config::Config;
+use star_core::{
+    Clock,
+    config::{Config, units::parse_duration},
+    security::{DenyRule, Keyring, Rights, SecurityStatus},
+};
 
-use self::{admin::Admin, clients::AddArgs, edit::EditArgs, rotate::Step, secrets::NewSecretArgs};
+use self::{
+    admin::{Admin, read_text},
+    change::{EditArgs, NewSecretArgs},
+    clients::AddArgs,
+};
 use crate::{
     args::GlobalArgs,
     connection,
     error::{CliError, CliResult, Exit},
-    output, settings, status,
+    output, settings,
+    status::{self, security::anonymous_clients},
 };
 
 const EXAMPLES: &str = "\
@@ -141,19 +147,19 @@ pub(crate) fn run(global: &GlobalArgs, args: &KeysArgs) -> CliResult {
         let admin = Admin::connect(global, config).await?;
         match &args.what {
             What::Add(args) => Box::pin(clients::add(&admin, args)).await,
-            What::Edit(args) => Box::pin(edit::run(&admin, args)).await,
-            What::NewSecret(args) => Box::pin(secrets::add(&admin, args)).await,
-            What::List => list::run(&admin).await,
+            What::Edit(args) => Box::pin(change::edit(&admin, args)).await,
+            What::NewSecret(args) => Box::pin(change::add_secret(&admin, args)).await,
+            What::List => clients::list(&admin).await,
             What::Denies { name } => denies::list(&admin, name).await,
-            What::Revoke { name: Some(name), old_secret: true, .. } => secrets::revoke_old(&admin, name).await,
+            What::Revoke { name: Some(name), old_secret: true, .. } => change::revoke_old_secret(&admin, name).await,
             What::Revoke { name: Some(name), .. } => clients::revoke(&admin, name).await,
             What::Revoke { name: None, .. } => clients::revoke_all(&admin).await,
             What::File { name, output } => clients::write_again(&admin, name, output.as_deref()).await,
             What::Export { file } => clients::export(&admin, file).await,
             What::Import { file, allow_revoked } => import::run(&admin, file, allow_revoked).await,
-            What::Require { undo: true, .. } => require::undo(&admin).await,
-            What::Require { force, .. } => require::run(&admin, *force).await,
-            What::Rotate { step } => rotate::run(&admin, *step).await,
+            What::Require { undo: true, .. } => undo_require(&admin).await,
+            What::Require { force, .. } => require(&admin, *force).await,
+            What::Rotate { step } => rotate(&admin, *step).await,
             What::Init { .. } | What::ImportMinio(_) => unreachable!("they have returned above"),
         }
     })?;
@@ -199,4 +205,200 @@ async fn check_first_folder(global: &GlobalArgs, config: &Config) -> Result<(), 
 fn report(global: &GlobalArgs, mut fields: serde_json::Value, text: &str) -> Result<(), CliError> {
     fields["status"] = "OK".into();
     output::result(global, &fields, text).map(drop)
+}
+
+// `star keys require`: closes the cluster to connections without a key, or opens it again.
+
+async fn require(admin: &Admin<'_>, is_forced: bool) -> Result<(), CliError> {
+    if admin.read().await?.1.is_required != Some(true) {
+        let servers = admin.check_servers(|_| None).await?;
+        if let Some(connected) = anonymous_clients(&servers, true) {
+            if !is_forced {
+                let hint = "nothing was changed. Give them keys with `star keys add`, or cut them off with --force";
+                return Err(CliError::new(format!("clients without a key are connected from {connected}")).hint(hint));
+            }
+            output::note(format!("cutting off the clients from {connected}"));
+        }
+        if let Some(recent) = anonymous_clients(&servers, false) {
+            output::note(format!(
+                "warning: in the last ten minutes, clients without a key connected from {recent}. They will be refused"
+            ));
+        }
+    }
+    set(admin, true).await?;
+    report(admin.global, json!({"required": true}), "keys are required")
+}
+
+async fn undo_require(admin: &Admin<'_>) -> Result<(), CliError> {
+    set(admin, false).await?;
+    report(
+        admin.global,
+        json!({"required": false}),
+        "keys are not required: servers admit their own Unix user and root without one, or anyone with [cluster] open",
+    )
+}
+
+async fn set(admin: &Admin<'_>, is_required: bool) -> Result<(), CliError> {
+    let change = |keyring: &mut Keyring| {
+        if let Some(DenyRule { bucket, .. }) = keyring.deny_rules.first().filter(|_| !is_required) {
+            let why = format!("the policy of the bucket {bucket} has a Deny, which clients without a key could avoid");
+            return Err(CliError::new(why).hint("nothing was changed. Remove the Deny first"));
+        }
+        keyring.is_required = Some(is_required);
+        Ok(())
+    };
+    admin.update(change).await.map(drop)
+}
+
+// `star keys rotate`: replaces the CA. Each step first checks that every server has applied the one before.
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum Step {
+    /// Create a new CA, and trust it beside the old one
+    Begin,
+    /// Sign the servers' certificates with the new CA; clients need new key files before this
+    Switch,
+    /// Stop trusting the old CA
+    Finish,
+}
+
+async fn rotate(admin: &Admin<'_>, step: Step) -> Result<(), CliError> {
+    let folder = &admin.folder;
+    let own = &admin.certificates;
+    let due = match (folder.has_next_ca(), own.trusted.len()) {
+        (true, 2..) => Step::Switch,
+        (false, 2..) => Step::Finish,
+        _ => Step::Begin,
+    };
+    if step != due {
+        let due = format!("{due:?}").to_lowercase();
+        return Err(CliError::usage("this step is not the next one").hint(format!("run `star keys rotate {due}`")));
+    }
+    let is_behind = |status: &SecurityStatus| status.trusted != own.trusted || status.issuer != own.issuer;
+    admin.check_servers(|status| is_behind(status).then_some("it has an older copy of the key folder")).await?;
+    let (done, next) = match step {
+        Step::Begin => (
+            folder.add_next_ca().map(|()| "created a new CA, which is trusted beside the old one"),
+            ", and give every client a new file from `star keys file NAME`. Then run `star keys rotate switch`",
+        ),
+        Step::Switch => (folder.switch_ca().map(|()| "the new CA signs now"), ". Then run `star keys rotate finish`"),
+        Step::Finish => (
+            folder.remove_old_cas().map(|()| "the old CA is no longer trusted"),
+            ". Clients trust it until they get a new file from `star keys file NAME`",
+        ),
+    };
+    report(admin.global, json!({"folder": folder.path()}), done?)?;
+    output::note(format!("copy {} to every server{next}", folder.path().display()));
+    Ok(())
+}
+
+// The flags that give a key its rights, its policies and its expiry.
+
+#[derive(Debug, Args)]
+struct RightsArgs {
+    /// Allow reads under this prefix. A name such as photos means photos/, 'team*' several buckets, and '' everything. Can be repeated
+    #[arg(long, value_name = "PREFIX")]
+    read: Vec<String>,
+    /// Allow reads and writes under this prefix; '' is everything. Can be repeated
+    #[arg(long, value_name = "PREFIX")]
+    write: Vec<String>,
+    /// Allow creating objects under this prefix, but not reading, replacing or deleting them. Can be repeated
+    #[arg(long, value_name = "PREFIX")]
+    add: Vec<String>,
+    /// Allow creating and replacing objects under this prefix. Can be repeated
+    #[arg(long, value_name = "PREFIX")]
+    put: Vec<String>,
+    /// Allow deleting objects under this prefix. Can be repeated
+    #[arg(long, value_name = "PREFIX")]
+    delete: Vec<String>,
+    /// Allow --write on this bucket, and publishing and locking it: its policy, ACL, object lock, and suspending versioning. Can be repeated
+    #[arg(long, value_name = "BUCKET")]
+    manage: Vec<String>,
+    /// Allow all reads and writes, restores, and faults
+    #[arg(long, conflicts_with_all = ["read", "write", "add", "put", "delete", "manage"])]
+    admin: bool,
+    /// Allow what this S3 policy allows, only through gateways. If it is repeated, each policy must allow a request
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["read", "write", "add", "put", "delete", "manage", "admin"])]
+    policy: Vec<PathBuf>,
+}
+
+/// What a key may do. It has rights or policies, and never both.
+struct Grant {
+    rights: Rights,
+    policies: Vec<String>,
+}
+
+impl RightsArgs {
+    /// Reads the policies' files. Returns `None` if no flag is given.
+    fn load(&self) -> Result<Option<Grant>, CliError> {
+        let mut rights = Rights::default();
+        rights.read.clone_from(&self.read);
+        rights.write.clone_from(&self.write);
+        rights.add.clone_from(&self.add);
+        rights.put.clone_from(&self.put);
+        rights.delete.clone_from(&self.delete);
+        rights.manage.clone_from(&self.manage);
+        rights.admin = self.admin;
+        let names: Vec<_> = rights.prefixes().filter(|text| Rights::is_bare_name(text)).cloned().collect();
+        let rights = rights.parse(&Rights::default()).map_err(|error| CliError::usage(error.to_string()))?;
+        for name in names {
+            let name = output::printable(&name);
+            output::note(format!("{name} stands for {name}/. For every key that begins with it, write '{name}*'"));
+        }
+        let policies = self.policy.iter().map(|path| read_policy(path)).collect::<Result<Vec<_>, _>>()?;
+        Ok((rights != Rights::default() || !policies.is_empty()).then_some(Grant { rights, policies }))
+    }
+}
+
+fn read_policy(path: &Path) -> Result<String, CliError> {
+    let invalid = |why: &str| {
+        CliError::usage(format!("{} is not a valid policy for a key: {}", path.display(), output::printable(why)))
+    };
+    star_s3::key_policy::normalize(&read_text(path)?).map_err(|error| invalid(error.message()))
+}
+
+/// When a key or a secret ends, in milliseconds since 1970. `None` is never.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Expires(Option<u64>);
+
+impl Expires {
+    /// Parses `never`, a duration from now, or a date with an optional time. It must be in the future.
+    fn parse(text: &str) -> Result<Self, String> {
+        Self::parse_at(text, Clock.unix_ms())
+    }
+
+    fn parse_at(text: &str, now_ms: u64) -> Result<Self, String> {
+        if text.trim().eq_ignore_ascii_case("never") {
+            return Ok(Self(None));
+        }
+        let time_ms = match parse_duration(text) {
+            Ok(duration) => now_ms.saturating_add(duration.as_millis().try_into().unwrap_or(u64::MAX)),
+            Err(_) => star_s3::rollback::parse_time(text, now_ms)
+                .ok_or("use a duration such as 90d, a date such as 2030-01-31, 2030-01-31T12:00:00Z, or never")?,
+        };
+        if time_ms <= now_ms {
+            return Err(format!("{} is not in the future", output::time(time_ms)));
+        }
+        if time_ms > star::Expiry::TIME_MS_MAX {
+            return Err("that is after the year 9999. Use never".to_owned());
+        }
+        Ok(Self(Some(time_ms)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_expiry_is_a_duration_or_a_time_in_the_future() {
+        const DAY_MS: u64 = 86_400_000;
+        for text in ["2d", "48 h", "1970-01-04", "1970-01-04T00:00:00Z", "1970-01-04 02:00+02:00"] {
+            assert_eq!(Expires::parse_at(text, DAY_MS), Ok(Expires(Some(3 * DAY_MS))), "{text}");
+        }
+        assert_eq!(Expires::parse_at("Never", DAY_MS), Ok(Expires(None)));
+        for text in ["", "90", "0s", "1h ago", "-1d", "1970-01-02", "1970-02-30", "9000 years", "soon"] {
+            assert!(Expires::parse_at(text, DAY_MS).is_err(), "{text}");
+        }
+    }
 }

@@ -2,34 +2,31 @@
 
 use std::{convert::Infallible, future::pending, time::Duration};
 
+use futures_util::future::join_all;
 use serde_json::json;
-use star::StarClient;
+use star::{ClientError, StarClient};
 use star_admin::format::counted;
 use star_backup::repository::{
     BackupEvent, BackupOptions, Repository, RepositoryError, RunId,
     format::{RunRecord, Totals},
 };
-use star_core::{ErrorCode, planted::test_variable};
+use star_core::{Clock, ErrorCode, Time, planted::test_variable};
 use tokio::{
+    net::TcpStream,
     runtime::Handle,
     task::spawn_blocking,
-    time::{sleep, timeout},
+    time::{self, sleep, timeout},
 };
 
-use super::{
-    connect::{Wait, waiting_message},
-    list::add_totals,
-    progress::Progress,
-    recorded, site,
-};
+use super::{list::add_totals, progress::Progress, recorded, site};
 use crate::{
-    args::GlobalArgs,
+    args::{ConnectArgs, GlobalArgs},
     backup_report::FlawList,
     commands::backup::{BackupArgs, print_flaw, warn_of_missing_buckets},
     connection,
     error::{CliError, CliResult, Exit},
     interrupt::Interrupt,
-    output,
+    output, settings,
 };
 
 /// The limit for a check that only leads to a warning.
@@ -253,4 +250,78 @@ impl Finished {
         };
         CliError::new(format!("run {id} is incomplete: it {lacks}")).hint(advice).report(false)
     }
+}
+
+// Waits for a cluster that is stalled when a backup starts.
+
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Returns the message for the beginning of a stall.
+fn waiting_message(limit: Duration, error: &ClientError) -> String {
+    format!("waiting up to {} for the cluster: {error}", humantime::format_duration(limit))
+}
+
+/// One wait for the cluster.
+pub(super) struct Wait {
+    limit: Duration,
+    began: Option<Time>,
+}
+
+impl Wait {
+    pub(super) fn new(limit: Duration) -> Self {
+        Self { limit, began: None }
+    }
+
+    /// Connects. If no server accepts connections, it fails at once, because the addresses are then probably wrong.
+    pub(super) async fn connect(&mut self, global: &GlobalArgs, args: &ConnectArgs) -> Result<StarClient, CliError> {
+        let servers = connection::servers(&global.connect, &settings::load(global)?);
+        loop {
+            let error = match connection::scanning_client(global, args).await {
+                Ok(client) => return Ok(client),
+                Err(error) => error,
+            };
+            let Some(cause) = error.client_error().filter(|cause| may_be_stall(cause)) else { return Err(error) };
+            // A stalled server may be restarted during the wait.
+            let is_stalled = self.began.is_some() || accepts_connections(&servers).await;
+            if !is_stalled || !self.pause(cause).await {
+                return Err(error);
+            }
+        }
+    }
+
+    /// Returns when the cluster lists keys, or when waiting cannot help any more.
+    pub(super) async fn until_served(&mut self, client: &StarClient) {
+        while let Err(error) = client.list("", None, 1).await {
+            if !error.retry() || !self.pause(&error).await {
+                return;
+            }
+        }
+    }
+
+    /// Waits before another attempt. Returns `false` if the time is over.
+    async fn pause(&mut self, error: &ClientError) -> bool {
+        let is_first = self.began.is_none();
+        if Clock.now().since(*self.began.get_or_insert(Clock.now())) >= self.limit {
+            return false;
+        }
+        if is_first {
+            output::note(waiting_message(self.limit, error));
+        }
+        time::sleep(RETRY_INTERVAL).await;
+        true
+    }
+}
+
+fn may_be_stall(error: &ClientError) -> bool {
+    match error {
+        ClientError::NoCluster { cause, .. } => !cause.is_refusal(),
+        error => error.retry(),
+    }
+}
+
+/// The kernel also accepts connections for a process that is stopped.
+async fn accepts_connections(servers: &[(String, String)]) -> bool {
+    let probes = servers.iter().map(|(_, addr)| time::timeout(PROBE_TIMEOUT, TcpStream::connect(addr.as_str())));
+    join_all(probes).await.iter().any(|probe| matches!(probe, Ok(Ok(_))))
 }

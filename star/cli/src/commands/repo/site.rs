@@ -3,10 +3,8 @@
 //! It is JSON, which the repository encrypts. A later release may add fields, and raises `format` if they must not be ignored.
 
 mod collect;
-mod config_file;
 mod files;
 mod restore;
-mod survey;
 
 use std::collections::BTreeMap;
 

@@ -1,17 +1,28 @@
 //! The gateway's own S3 key, which has all rights and is not one of the cluster's client keys.
 
-use std::env::{self, VarError};
+use std::{
+    env::{self, VarError},
+    fs,
+    path::{Path, PathBuf},
+};
 
+use clap::Args;
 use serde::{Deserialize, Serialize};
+use serde_json::json;
 use star_core::{
     bounded,
     config::expand_home,
-    security::{KeyRecord, RevokedSecrets, Rights, Secret},
+    security::{KeyFolder, KeyRecord, RevokedSecrets, Rights, Secret},
 };
 use star_s3::AccessKey;
 use tracing::warn;
 
-use crate::error::CliError;
+use super::{args::default_data, single::GENERATED_KEY};
+use crate::{
+    args::GlobalArgs,
+    error::{CliError, CliResult},
+    output,
+};
 
 const ID: &str = "STAR_S3_ACCESS_KEY";
 const SECRET: &str = "STAR_S3_SECRET_KEY";
@@ -134,4 +145,43 @@ fn read_secret(path: String) -> Result<String, CliError> {
     let text = bounded::read_text(&expand_home(path.into()))
         .map_err(|error| CliError::usage(format!("cannot read the file that {SECRET_FILE} names: {error}")))?;
     Ok(text.trim().to_owned())
+}
+
+// Reads a gateway's generated admin key, for `star s3 secret` and for its revocation.
+
+#[derive(Debug, Args)]
+pub(super) struct SecretArgs {
+    /// The gateway's data directory [default: that of `star s3 --single`]
+    #[arg(long, env = "STAR_S3_DATA", value_name = "DIR")]
+    data: Option<PathBuf>,
+}
+
+pub(super) fn print_secret(global: &GlobalArgs, args: &SecretArgs) -> CliResult {
+    let key = read(&args.data.clone().map_or_else(default_data, Ok)?.join(GENERATED_KEY))?;
+    let secret = key.secret.expose();
+    output::result(global, &json!({"access_key": key.id, "secret_key": secret}), secret)
+}
+
+/// Returns the generated key and its file, if `folder` is that of `star s3 --single` and it has one.
+pub(crate) fn generated_key(folder: &KeyFolder) -> Result<Option<(KeyRecord, PathBuf)>, CliError> {
+    let path = folder.path().with_file_name(GENERATED_KEY);
+    if !path.exists() {
+        return Ok(None);
+    }
+    let AdminKey { id, secret, .. } = read(&path)?;
+    let mut record = KeyRecord::generate("gateway", Rights::default())?;
+    record.id = id;
+    record.secret = secret;
+    Ok(Some((record, path)))
+}
+
+fn read(path: &Path) -> Result<AdminKey, CliError> {
+    let bytes = fs::read(path).map_err(|error| {
+        CliError::new(format!("cannot read {}: {error}", path.display()))
+            .hint("run this as the gateway's user, and with its --data. A key from the environment is not stored")
+    })?;
+    // The parser's error is dropped, because it may quote the secret.
+    serde_json::from_slice(&bytes).map_err(|_| {
+        CliError::new(format!("{} is damaged", path.display())).hint("`star s3 --single --repair` writes a new key")
+    })
 }

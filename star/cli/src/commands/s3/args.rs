@@ -6,12 +6,11 @@ use clap::{Args, Subcommand, ValueEnum, builder::BoolishValueParser};
 use star_s3::{Network, Settings};
 
 use super::{
+    admin_key::SecretArgs,
     buckets::{BucketsArgs, QuotaArgs},
-    forget::ForgetArgs,
+    heartbeats::ForgetArgs,
     import::ImportArgs,
-    listen,
     rollback::RollbackArgs,
-    secret::SecretArgs,
     single::Consent,
 };
 use crate::{args::GlobalArgs, error::CliError, settings};
@@ -54,7 +53,7 @@ pub(crate) struct S3Args {
     #[arg(long)]
     lose_objects: bool,
     /// Address to bind: HOST:PORT, HOST, PORT (loopback) or :PORT (all interfaces). Port 0 picks a free port
-    #[arg(long, env = "STAR_S3_LISTEN", value_name = "ADDRESS", default_value = "127.0.0.1:9000", value_parser = listen::parse)]
+    #[arg(long, env = "STAR_S3_LISTEN", value_name = "ADDRESS", default_value = "127.0.0.1:9000", value_parser = super::parse_listen)]
     pub(super) listen: String,
     /// Create this bucket at the start; can be repeated [default for a new store of --single: star]
     #[arg(long = "bucket", env = "STAR_S3_BUCKET", value_name = "NAME", value_delimiter = ',', value_parser = parse_bucket)]

@@ -11,8 +11,7 @@ use tracing::{info, warn};
 use super::{
     AdminKey, AdminPort, Backend, DAMAGE_AFTER, DenyRules, Process, Report, S3Args, admin_options,
     cluster_keys::{self, Followers},
-    listen,
-    report::may_print_secret,
+    may_print_secret,
     single::{Consent, DataDirectory},
 };
 use crate::{
@@ -57,7 +56,7 @@ pub(super) fn run(global: &GlobalArgs, args: &S3Args) -> CliResult {
             None => temporary.insert(DataDirectory::temporary()?).generated_key(Consent::None)?,
         })
     };
-    let (listener, endpoint) = listen::bind(args)?;
+    let (listener, endpoint) = super::bind(args)?;
     let starting = StartingGateway::start(&listener, &args.settings(), "it is waiting for its cluster")?;
     // Without a key file, a folder that appears later gives the gateway all rights. Its key must not outlast the open cluster then.
     let awaits_folder = !has_folder && config.client.key_file.as_os_str().is_empty();

@@ -1,9 +1,12 @@
-//! Tells the servers that this gateway runs, so that `star status` lists it.
+//! Tells the servers that this gateway runs, so that `star status` lists it, or that they should forget one.
 
 use std::{cell::RefCell, collections::BTreeMap, fs, net::SocketAddr, process, rc::Rc, time::Duration};
 
 use bytes::Bytes;
+use clap::Args;
 use futures_util::future::join_all;
+use serde_json::json;
+use star_admin::health::judge;
 use star_core::{
     ClusterState,
     error::Failure,
@@ -21,7 +24,12 @@ use tokio::{
 use tracing::{debug, warn};
 
 use super::S3Args;
-use crate::{error::CliError, status};
+use crate::{
+    args::GlobalArgs,
+    connection,
+    error::{CliError, CliResult, Exit},
+    output, settings, status,
+};
 
 /// Status requests end a server's idle time, so they are rare. Until the next one, the known servers get the heartbeats.
 const DISCOVER_EVERY: Duration = Duration::from_mins(1);
@@ -49,7 +57,7 @@ pub(super) fn describe(args: &S3Args, bound: SocketAddr) -> Heartbeat {
 }
 
 /// Returns the addresses of the servers that track gateways. Only the first write thread of each does.
-pub(super) fn receivers(state: &ClusterState) -> Vec<String> {
+fn receivers(state: &ClusterState) -> Vec<String> {
     let first_threads = state.present().filter(|record| record.name == record.machine_name());
     first_threads.map(|record| record.addr.clone()).collect()
 }
@@ -195,6 +203,45 @@ impl Sender {
             warn!(server, %cause, "a server refuses this gateway's heartbeats, so `star status` may not list it");
         }
     }
+}
+
+// `star s3 forget`.
+
+const TIMEOUT: Duration = Duration::from_secs(2);
+
+#[derive(Debug, Args)]
+pub(super) struct ForgetArgs {
+    /// The gateway's name in `star status`. A gateway that still runs is listed again with its next heartbeat
+    gateway: String,
+}
+
+pub(super) fn forget(global: &GlobalArgs, args: &ForgetArgs) -> CliResult {
+    let config = settings::load(global)?;
+    let credentials = config.client_credentials();
+    let name = &args.gateway;
+    connection::runtime()?.block_on(async {
+        let cluster = status::gather(global, &config, TIMEOUT).await;
+        let Some(state) = status::newest(&cluster.servers) else {
+            return Err(CliError::new("cannot get the status of any server").hint("`star status` shows why"));
+        };
+        if !judge(&cluster).gateways.0.iter().any(|gateway| gateway.name == *name) {
+            return Err(CliError::new(format!("there is no gateway {name:?}")).hint("`star status` lists their names"));
+        }
+        // The status ignores a gateway that only a minority of the servers still expects.
+        let responds = |addr: &String| cluster.servers.iter().any(|line| line.addr == *addr && line.own.is_some());
+        let message = Message::Forget(name.clone());
+        let sends = receivers(state)
+            .into_iter()
+            .filter(responds)
+            .map(async |addr| send(&status::single_client(&addr, TIMEOUT, &credentials), &message).await);
+        join_all(sends).await.into_iter().collect::<Result<(), _>>()
+    })?;
+    if global.json {
+        output::json_line(&json!({"forgotten": name}))?;
+    } else {
+        output::line(format!("forgot the gateway {name}"))?;
+    }
+    Ok(Exit::Done)
 }
 
 #[cfg(test)]

@@ -1,11 +1,7 @@
 //! `star s3 --single`: runs the gateway with one server in the same process.
 
-mod client_key;
-mod config;
 mod directory;
-mod readiness;
 mod repair;
-mod site;
 
 use std::{
     net::{SocketAddr, TcpListener},
@@ -16,31 +12,33 @@ use std::{
 use star::{Options, ServerFailure, ServerOptions, StarServer};
 use star_control::AgentError;
 use star_core::{
+    Clock,
+    config::{Config, Located, SyncMode},
+    damage::start_command,
+    network::TcpClient,
     security::KeyFile,
-    status::{Readiness, ServerStatus},
+    status::{Readiness, ServerStatus, WarningKind},
 };
 use star_s3::{Keys, StartingGateway};
 use tracing::warn;
 
-pub(super) use self::directory::DataDirectory;
-pub(crate) use self::{directory::is_single_directory, site::SingleSite};
+pub(crate) use self::directory::{SingleSite, is_single_directory};
+use self::repair::{LOSE_OBJECTS_HINT, REPAIR_HINT};
 pub(super) use self::{
-    directory::{CONFIG_FILE, GENERATED_KEY, KEY_FILE},
+    directory::{CONFIG_FILE, DataDirectory, GENERATED_KEY, KEY_FILE},
     repair::Consent,
 };
-use self::{readiness::wait_for, repair::LOSE_OBJECTS_HINT};
 use super::{
-    AdminKey, AdminPort, Backend, DenyRules, Process, Report, S3Args, admin_options,
+    AdminKey, AdminPort, Backend, DAMAGE_AFTER, DenyRules, Process, Report, S3Args, admin_options,
     cluster_keys::{self, Followers},
-    listen,
-    report::may_print_secret,
+    may_print_secret,
 };
 use crate::{
     args::GlobalArgs,
     error::{CliError, CliResult},
     processes::place_for_stores,
-    restart::{self, FailureFile},
-    status,
+    restart::{self, FailureFile, path_word},
+    settings, status,
 };
 
 const DEFAULT_BUCKET: &str = "star";
@@ -51,7 +49,7 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) fn run(global: &GlobalArgs, args: &S3Args) -> CliResult {
     let Some(data) = &args.data_directory()? else { return serve(global, args, None) };
     restart::remember(&format!("--single --data {}", restart::path_word(data)));
-    let failure = FailureFile::new(data, config::CLUSTER_NAME, config::SERVER_NAME);
+    let failure = FailureFile::new(data, CLUSTER_NAME, SERVER_NAME);
     // Nothing is written to another program's directory.
     serve(global, args, Some(&failure))
         .map_err(|error| if is_single_directory(data) { failure.record(error) } else { error })
@@ -62,10 +60,10 @@ fn serve(global: &GlobalArgs, args: &S3Args, earlier_failure: Option<&FailureFil
     let is_temporary = path.is_none();
     let server_listener = bind_server(path.as_deref())?;
     let addr = server_listener.local_addr()?.to_string();
-    let located = config::load(global, &addr, is_temporary)?;
+    let located = load_config(global, &addr, is_temporary)?;
     let mut process = Process::new(&located, args)?;
     let given_key = AdminKey::from_environment()?;
-    let (listener, endpoint) = listen::bind(args)?;
+    let (listener, endpoint) = super::bind(args)?;
     let starting = StartingGateway::start(&listener, &args.settings(), "its server is starting")?;
 
     // The directories are declared before the server, so that they are dropped after it has stopped.
@@ -88,20 +86,20 @@ fn serve(global: &GlobalArgs, args: &S3Args, earlier_failure: Option<&FailureFil
     let key = given_key.map_or_else(|| data.generated_key(consent), Ok)?;
     let mut admin = admin_options(global, args, &config, Some(&key));
     admin.s3_endpoint = Some(endpoint.clone());
-    admin.own_servers.push((config::SERVER_NAME.to_owned(), addr.clone()));
+    admin.own_servers.push((SERVER_NAME.to_owned(), addr.clone()));
     admin.s3_access_log.clone_from(&access_log);
     let metrics = admin.s3_metrics.clone();
     let admin = AdminPort::start(admin)?;
     let lose_objects = consent == Consent::LoseObjects;
-    let mut options = ServerOptions { lose_objects, ..ServerOptions::from_config(&config, config::SERVER_NAME)? };
+    let mut options = ServerOptions { lose_objects, ..ServerOptions::from_config(&config, SERVER_NAME)? };
     options.node.is_temporary = is_temporary;
     options.keeps_store = !is_temporary;
-    options.set_stars(config::stars(&config));
+    options.set_stars(stars(&config));
     let server = StarServer::start_on(server_listener, options).map_err(|error| with_settings_hint(error.into()))?;
 
     let start = async {
-        let revision = client_key::write(&config, &data).await?;
-        data.write(CONFIG_FILE, config::for_commands(&config).as_bytes())?;
+        let revision = directory::write_client_key(&config, &data).await?;
+        data.write(CONFIG_FILE, config_for_commands(&config).as_bytes())?;
         let keys = Keys::fixed(vec![key.access_key()]);
         let followers = Followers::new(keys.clone());
         let stored_rules = followers.deny_rules.subscribe();
@@ -164,4 +162,186 @@ async fn failure(server: &StarServer, data: &Path) -> CliError {
     }
     let why = why.map_or_else(|| "its thread exited unexpectedly".to_owned(), |why| why.to_string());
     with_settings_hint(CliError::new(format!("the server failed: {why}")))
+}
+
+// The configuration of the server of `--single`.
+
+const CLUSTER_NAME: &str = "s3";
+const SERVER_NAME: &str = "a";
+
+/// The stars of a new data directory.
+const STARS: u16 = 2;
+
+/// Defaults that the user's variables and `--set` override.
+const DEFAULTS: [(&str, &str); 5] = [
+    // The gateway reads the mapped store.
+    ("STAR_SERVER__READER_IO", "off"),
+    ("STAR_CLIENT__CONNECT_TIMEOUT_MS", "60 s"),
+    ("STAR_CLIENT__REQUEST_TIMEOUT_MS", "60 s"),
+    ("STAR_LIMITS__PARTIAL_AGE_MS_MAX", "2 min"),
+    ("STAR_LOG__LEVEL", "warn,star_cli=info,star_s3=info"),
+];
+
+/// Returns the configuration of a server at `addr`. The caller fills in its directories.
+fn load_config(global: &GlobalArgs, addr: &str, is_temporary: bool) -> Result<Located, CliError> {
+    let servers = servers(addr);
+    let fixed = [
+        ("cluster.name", CLUSTER_NAME),
+        ("cluster.servers", servers.as_str()),
+        ("cluster.listen", ""),
+        ("cluster.replicas", "0"),
+        ("cluster.keys_directory", ""),
+        ("client.key_file", ""),
+        ("control.backend", "embedded"),
+        ("control.bootstrap_wait_ms", "0"),
+        ("control.directory", ""),
+        ("journal.directory", ""),
+        ("service.directory", "."),
+    ];
+    if let Some((key, _)) = fixed.iter().find(|(key, _)| global.overrides.iter().any(|(given, _)| given == key)) {
+        return Err(CliError::usage(format!("`star s3 --single` chooses {key} itself"))
+            .hint("omit this setting, or run `star serve` and `star s3` separately"));
+    }
+    let owned = |(key, value): (&str, &str)| (key.to_owned(), value.to_owned());
+    let sync = ("STAR_JOURNAL__SYNC", if is_temporary { "soon" } else { "always" });
+    // A first start waits a sixth of the lease, and a start after a crash all of it. An expired lease only delays requests: no other
+    // server takes over, and the gateway retries until the server has acquired it again. With --data, that takes a sync.
+    let lease = ("STAR_CONTROL__LEASE_TTL_MS", if is_temporary { "600 ms" } else { "900 ms" });
+    let variables = DEFAULTS.into_iter().chain([sync, lease]).map(owned).chain(settings::variables());
+    let overrides: Vec<_> = global.overrides.iter().cloned().chain(fixed.map(owned)).collect();
+    let located = Config::locate(None, variables, &overrides)?;
+    // The number of stars limits the write threads.
+    let mut with_stars = located.config.clone();
+    with_stars.cluster.stars = stars(&with_stars);
+    with_stars.validate()?;
+    if !is_temporary && located.config.journal.sync != SyncMode::Always {
+        return Err(CliError::usage("a durable store syncs every write, but journal.sync is not \"always\"")
+            .hint("omit `--set journal.sync` and unset STAR_JOURNAL__SYNC, or add --temporary"));
+    }
+    Ok(located)
+}
+
+/// Returns the number of stars, unless the data directory has another.
+fn stars(config: &Config) -> u16 {
+    config.cluster.fixed_stars().unwrap_or(STARS)
+}
+
+/// Returns the file with which other commands find the server, its key folder and its journal.
+fn config_for_commands(config: &Config) -> String {
+    let Config { cluster, limits, control, service, .. } = config;
+    // Relative paths stay valid in a copy of the directory, but a configuration under /dev cannot have them.
+    let directory = if service.directory.starts_with("/dev") { &service.directory } else { Path::new(".") };
+    let quoted = |path: &Path| serde_json::Value::from(path.to_string_lossy());
+    format!(
+        "# For `star --config FILE status` and other commands. `star s3 --single` rewrites this file at each start, and never reads it.\n\n\
+         [cluster]\nname = {:?}\nservers = {}\nkeys_directory = {}\n\n\
+         [limits]\nkey_bytes_max = {}\nvalue_bytes_max = {}\n\n\
+         [control]\nlease_ttl_ms = {}\nlease_drift_margin_ms = {}\n\n\
+         [service]\ndirectory = {}\n",
+        cluster.name,
+        servers(&cluster.servers[0].addr),
+        quoted(&directory.join(directory::KEY_FOLDER)),
+        limits.key_bytes_max,
+        limits.value_bytes_max,
+        control.lease_ttl_ms,
+        control.lease_drift_margin_ms,
+        quoted(directory),
+    )
+}
+
+fn servers(addr: &str) -> String {
+    format!("[{{ name = {SERVER_NAME:?}, addr = {addr:?} }}]")
+}
+
+// Waits for the server of `--single`, and tells the operator what to do if it does not become ready.
+
+const POLL_EVERY: Duration = Duration::from_millis(5);
+const SLOW_AFTER: Duration = Duration::from_secs(10);
+const LOG_EVERY: Duration = Duration::from_mins(1);
+
+/// What keeps the server from serving.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Damage {
+    /// No star is served.
+    OlderControl,
+    /// The other stars are served.
+    Journal,
+}
+
+/// Polls the server's status until it meets a condition. A `starting` gateway also ends its wait if a damaged journal blocks stars.
+///
+/// Returns whether the condition is met.
+async fn wait_for(
+    client: &TcpClient,
+    data: &Path,
+    consent: Consent,
+    starting: Option<&StartingGateway>,
+    condition: impl Fn(&ServerStatus) -> bool,
+) -> bool {
+    let mut damage = None;
+    let mut log_at = Clock.now() + SLOW_AFTER;
+    loop {
+        let status = status::ask_through(client).await.ok();
+        if status.as_ref().is_some_and(&condition) {
+            return true;
+        }
+        if let Some(found) = status.map(|status| Damage::of(&status)).filter(|found| *found != damage) {
+            damage = found;
+            log_at = Clock.now() + if damage.is_some() { DAMAGE_AFTER } else { SLOW_AFTER };
+            starting.into_iter().for_each(|starting| starting.set_reason(Damage::reason(damage)));
+        }
+        if Clock.now() >= log_at {
+            log_at = Clock.now() + LOG_EVERY;
+            match damage.filter(|_| consent < Consent::LoseObjects) {
+                Some(damage) => {
+                    warn!("{}", damage.advice(data));
+                    if damage == Damage::Journal && starting.is_some() {
+                        return false;
+                    }
+                }
+                None => {
+                    let config = path_word(&data.join(CONFIG_FILE));
+                    warn!("the server is not ready yet; `star --config {config} status` shows why");
+                }
+            }
+        }
+        tokio::time::sleep(POLL_EVERY).await;
+    }
+}
+
+impl Damage {
+    fn of(status: &ServerStatus) -> Option<Self> {
+        if status.plane.as_ref().is_some_and(|plane| plane.warns_of(WarningKind::LostState)) {
+            return Some(Self::OlderControl);
+        }
+        let cluster = status.cluster.as_ref()?;
+        cluster.stars.iter().any(|view| cluster.why_blocked(view).is_some()).then_some(Self::Journal)
+    }
+
+    /// Returns what S3 clients are told.
+    fn reason(damage: Option<Self>) -> &'static str {
+        match damage {
+            None => "its server is starting",
+            Some(Self::OlderControl) => "its control directory is older than its journal",
+            Some(Self::Journal) => "its journal is damaged",
+        }
+    }
+
+    fn advice(self, data: &Path) -> String {
+        let data = data.display();
+        let (what, hint, flag) = match self {
+            Self::OlderControl => (
+                format!("nothing is served, because {data}/control is older than the journal"),
+                REPAIR_HINT,
+                "--repair",
+            ),
+            Self::Journal => (
+                format!("some keys are not served, because {data}/journal is damaged"),
+                LOSE_OBJECTS_HINT,
+                "--lose-objects",
+            ),
+        };
+        let command = start_command().map(|command| format!(". The command with {flag} is `{command} {flag}`"));
+        format!("{what}. Stop this process, and {hint}{}", command.unwrap_or_default())
+    }
 }

@@ -4,7 +4,6 @@ mod add;
 pub(super) mod cluster_settings;
 pub(super) mod discovery;
 mod drain;
-mod joined_settings;
 mod maintenance;
 pub(super) mod recover;
 mod remaining;

@@ -1,12 +1,10 @@
 //! `star server recover`: restarts the cluster from one stopped survivor after the control plane has lost its majority.
 
-mod local_data;
-pub(crate) mod only_server;
-
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
+    fs,
     io::{self, IsTerminal},
-    path::Path,
+    path::{Path, PathBuf},
     time::Duration,
 };
 
@@ -19,16 +17,18 @@ use star_control::{
 };
 use star_core::{
     Clock, StarId,
-    cluster::{ServerInfo, check_name},
-    config::{Backend, Config},
+    cluster::{ServerInfo, check_name, write_thread_name, write_thread_paths},
+    config::{Backend, Config, SyncMode},
     network::{Cause, NetworkError},
 };
-use star_raft::{Member, RaftOptions, recovery};
+use star_journal::{JournalError, has_recoverable_data};
+use star_objstore::StoreFile;
+use star_raft::{Member, RaftOptions, StartError, recovery};
 use tokio::task::JoinSet;
 
-use self::local_data::LocalData;
 use crate::{
     args::GlobalArgs,
+    commands::store::journal::OfflineJournal,
     connection,
     error::{CliError, CliResult, Exit},
     output, status,
@@ -87,7 +87,7 @@ pub(super) fn run(global: &GlobalArgs, config: &Config, args: &RecoverArgs) -> C
     }
     let configured = |name: &str| config.cluster.servers.iter().find(|server| server.name == name);
     check_stopped(config, configured(name).into_iter().cloned().collect(), &args.assume_stopped)?;
-    let recorded = only_server::recorded_state(config, name)?;
+    let recorded = recorded_state(config, name)?;
     let is_control_lost = recorded.is_some();
     let (state, revision, voters) = match recorded {
         Some(state) => (state, Revision::ABSENT, Vec::new()),
@@ -139,7 +139,7 @@ pub(super) fn run(global: &GlobalArgs, config: &Config, args: &RecoverArgs) -> C
         output::note(
             "the control plane is rebuilt from the journal. If the cluster had client keys, run `star keys require`, and import or add them",
         );
-        only_server::replace_control(&options, document)?.unwrap_or_default()
+        replace_control(&options, document)?.unwrap_or_default()
     } else {
         recovery::rewrite(&options, document, &survivors)?
     };
@@ -286,4 +286,115 @@ fn plan_lines(survivors: &[String], plan: &RecoveryPlan, accepts_loss: bool) -> 
     }
     lines.push("writes that the lost servers accepted after the survivors had failed are lost in any star".to_owned());
     lines
+}
+
+// Reads what the journals and stores of a stopped server say about the cluster and about its copies of stars (shards).
+
+/// The data of all write threads of one server.
+#[derive(Debug, Default)]
+struct LocalData {
+    /// The latest cluster state in each journal.
+    recorded: Vec<ClusterState>,
+    /// The stars of which each write thread has an intact copy.
+    copies: BTreeMap<String, BTreeSet<StarId>>,
+}
+
+impl LocalData {
+    /// Reads the files of server `name`, and fails if they belong to another cluster than `state` does.
+    fn read(config: &Config, name: &str, state: &ClusterState) -> Result<Self, CliError> {
+        let has_journals = config.journal.sync != SyncMode::Off;
+        let root = if has_journals { config.journal_directory() } else { config.store.directory.clone() };
+        let first = root.join(&config.cluster.name).join(name);
+        let others =
+            write_thread_paths(&first)?.into_iter().map(|(number, path)| (write_thread_name(name, number), path));
+        let mut data = Self::default();
+        let threads = state.present().filter(|server| server.machine_name() == name);
+        data.copies.extend(threads.map(|server| (server.name.clone(), BTreeSet::new())));
+        for (thread, path) in others.chain([(name.to_owned(), first.clone())]) {
+            let stars = if has_journals { data.read_journal(config, &path, state)? } else { read_store(&path) };
+            data.copies.insert(thread, stars);
+        }
+        Ok(data)
+    }
+
+    fn read_journal(
+        &mut self,
+        config: &Config,
+        path: &Path,
+        state: &ClusterState,
+    ) -> Result<BTreeSet<StarId>, CliError> {
+        let (node, recovered) = match OfflineJournal::with_disks(path, &config.journal.data_directories)
+            .and_then(|one| one.replay_log(state.stars.len() as u16))
+        {
+            Ok(replayed) => replayed,
+            Err(error @ JournalError::InUse { .. }) => return Err(CliError::from(error).hint("stop that server first")),
+            Err(error) => return Ok(without_copies(&error)),
+        };
+        if let Some(other) = recovered.cluster.as_ref().filter(|recorded| recorded.cluster != state.cluster) {
+            let path = path.display();
+            let ours = &other.cluster;
+            let theirs = &state.cluster;
+            return Err(CliError::new(format!(
+                "the journal {path} belongs to cluster {ours}, but the control directory belongs to {theirs}"
+            ))
+            .hint("run this command on another survivor"));
+        }
+        self.recorded.extend(recovered.cluster);
+        Ok(node.claims().into_iter().filter(|claim| claim.whole).map(|claim| claim.star).collect())
+    }
+}
+
+fn read_store(path: &Path) -> BTreeSet<StarId> {
+    match StoreFile::open(path) {
+        Ok(file) => file.stat().whole.into_iter().map(StarId).collect(),
+        Err(error) => without_copies(&error),
+    }
+}
+
+/// Warns of unreadable data. That does not stop the recovery, because other survivors may have the objects.
+fn without_copies(error: &dyn std::fmt::Display) -> BTreeSet<StarId> {
+    output::note(format!("warning: this server's objects are not readable: {error}"));
+    BTreeSet::new()
+}
+
+// Rebuilds the lost control directory of a cluster's only server, from the state that its journal has recorded.
+
+/// Returns whether a stopped server's control-plane file is damaged, and the configuration has no other server.
+pub(crate) fn has_damaged_control_file(config: &Config, name: &str) -> bool {
+    let options = raft_options(config, name, "");
+    config.control.backend == Backend::Embedded
+        && config.cluster.servers.len() == 1
+        && recovery::exists(&options)
+        && matches!(recovery::read(&options), Err(StartError::Damaged { .. }))
+}
+
+/// Returns the cluster's state in the journal, if the control directory has none, and that state has no other server.
+fn recorded_state(config: &Config, name: &str) -> Result<Option<ClusterState>, CliError> {
+    let options = raft_options(config, name, "");
+    let is_lost = !recovery::exists(&options)
+        || match recovery::read(&options) {
+            Ok(stored) => stored.document.is_none(),
+            Err(error) => matches!(error, StartError::Damaged { .. }),
+        };
+    let journal = config.journal_directory().join(&config.cluster.name).join(name);
+    if !is_lost || !has_recoverable_data(&journal) {
+        return Ok(None);
+    }
+    let recorded = OfflineJournal::with_disks(&journal, &config.journal.data_directories)?.metadata()?.cluster;
+    Ok(recorded.filter(|state| state.present().all(|record| record.machine_name() == name)))
+}
+
+/// Creates a control directory with this document. Returns where the previous one is now.
+fn replace_control(options: &RaftOptions, document: Versioned) -> Result<Option<PathBuf>, CliError> {
+    let directory = &options.directory;
+    let mut names = (1..u32::MAX).map(|number| directory.with_added_extension(format!("damaged-{number}")));
+    let kept = names.find(|kept| kept.symlink_metadata().is_err()).filter(|_| directory.exists());
+    if let Some(kept) = &kept {
+        fs::rename(directory, kept).map_err(|error| {
+            CliError::new(format!("cannot move {} to {}: {error}", directory.display(), kept.display()))
+                .hint("move its files away yourself, and run this command again")
+        })?;
+    }
+    recovery::create(options, document)?;
+    Ok(kept)
 }

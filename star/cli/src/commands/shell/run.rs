@@ -11,7 +11,6 @@ use star_core::{
     message::{Condition, Fault},
 };
 
-use super::words;
 use crate::{
     args::{ConnectArgs, GlobalArgs},
     commands::{del, get, ls, set, stat, status as status_command},
@@ -103,7 +102,7 @@ impl Session {
 
     /// Does what a line says.
     pub(super) async fn run(&mut self, line: &str) -> Result<Step, CliError> {
-        let words = words::split(line).map_err(CliError::usage)?;
+        let words = super::split_words(line).map_err(CliError::usage)?;
         let words: Vec<&str> = words.iter().map(String::as_str).collect();
         if matches!(words.as_slice(), ["quit" | "exit"]) {
             return Ok(Step::Quit);

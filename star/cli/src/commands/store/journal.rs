@@ -14,7 +14,7 @@ use star_backup::salvage::{Journals, MergeError};
 use star_core::{Incarnation, Key, object::INTERNAL_PREFIX};
 use star_journal::{JournalError, KeyRange};
 
-use super::dump::print_object;
+use super::print_object;
 use crate::{
     args::GlobalArgs,
     commands::disk::configured_disks,

@@ -7,7 +7,7 @@ use star_backup::salvage::StoredObject;
 use star_core::{Clock, Time};
 use star_objstore::{ChunkState, Damage, Stat, StoreFile, Verified};
 
-use super::dump::print_object;
+use super::print_object;
 use crate::{
     args::GlobalArgs,
     error::{CliResult, Exit},

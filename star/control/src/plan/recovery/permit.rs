@@ -9,7 +9,7 @@ use star_core::{
 };
 
 use crate::{
-    plan::resume::proven,
+    plan::left::proven,
     view::{Claim, ClusterState, View},
 };
 

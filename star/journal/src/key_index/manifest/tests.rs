@@ -5,14 +5,12 @@ use std::sync::atomic::Ordering::Relaxed;
 use star_core::{StarId, Version, store::StoredEncoding};
 use tempfile::TempDir;
 
-use super::*;
+use super::{TABLES, *};
 use crate::{
     Body,
     journal::Access,
     key_index::{
-        Flush, IndexChange, IndexTree, Record, compactor,
-        files::TABLES,
-        link_copy,
+        Flush, IndexChange, IndexTree, Record, compactor, link_copy,
         recovery::{Pointer, may_open_later, open_tree},
         schedule::Effort,
         step::push_down,

@@ -13,8 +13,8 @@ use star_core::{
 
 use super::{
     Keys, LIMITS, STARS, Site,
+    collect::{STALL_MAX, Survey, retry},
     files::EXPORT_FILE,
-    survey::{STALL_MAX, Survey, retry},
 };
 use crate::{
     args::GlobalArgs,

@@ -8,12 +8,20 @@ use std::{
     time::Duration,
 };
 
-use star_core::{Clock, durable_file, git_ignore, security::KeyFolder};
+use serde::{Deserialize, Serialize};
+use star_control::{CasOutcome, ControlPlane, Plane, plane::Revision};
+use star_core::{
+    Clock,
+    config::Config,
+    durable_file, git_ignore,
+    security::{ClusterSecret, KEYS_DOCUMENT, KeyFile, KeyFolder, KeyRecord, Keyring, Secret},
+};
 use tracing::warn;
 
 use super::{AdminKey, Consent};
 use crate::{
     atomic_file::{AtomicFile, create_private_directory},
+    commands::s3::admin_key::all_rights,
     error::CliError,
     private_files::SINGLE_ENTRIES,
     processes::OwnDirectory,
@@ -27,9 +35,9 @@ pub(in crate::commands::s3) const GENERATED_KEY: &str = "s3-key.json";
 const JOURNAL: &str = "journal";
 const CONTROL: &str = "control";
 /// Marks the directory as one of `--single`, and carries the lock. It is empty until a start has created the first bucket.
-pub(super) const MARKER: &str = "star-s3";
+const MARKER: &str = "star-s3";
 /// Marks a directory that `star repo site` has written.
-pub(super) const FROM_REPOSITORY: &str = "from-repository";
+const FROM_REPOSITORY: &str = "from-repository";
 
 /// A process that was just killed keeps its lock until the kernel has freed its memory.
 const LOCK_WAIT: Duration = Duration::from_secs(2);
@@ -198,5 +206,123 @@ fn lock(file: &File) -> io::Result<bool> {
             Err(TryLockError::WouldBlock) if Clock.now() >= deadline => return Ok(false),
             Err(TryLockError::WouldBlock) => std::thread::sleep(Duration::from_millis(10)),
         }
+    }
+}
+
+// The key file with which Star's own clients reach the server of `--single`.
+
+/// The key's name in `star keys list`. If it is revoked, the next start adds a new one.
+pub(super) const NAME: &str = star_import::site::SINGLE_KEY;
+const RETRY_AFTER: Duration = Duration::from_millis(100);
+
+/// Writes the key file with the server's current address. Returns a revision of the keyring that has the key.
+pub(super) async fn write_client_key(config: &Config, data: &DataDirectory) -> Result<Revision, CliError> {
+    let folder = config.key_folder().read()?;
+    let plane = star::control_plane(config)?;
+    let restored = data.awaits_restore().then(|| KeyFile::read(&data.path().join(KEY_FILE)).ok()).flatten();
+    let (revision, key) = loop {
+        match find_or_add(&plane, &folder.secret, restored.as_ref()).await {
+            Err(error) if error.is_plane_unreachable() => warn!(error = error.message(), "waiting for the server"),
+            result => break result?,
+        }
+        tokio::time::sleep(RETRY_AFTER).await;
+    };
+    let file = folder.key_file(&key, vec![config.cluster.servers[0].addr.clone()])?;
+    data.write(KEY_FILE, &serde_json::to_vec_pretty(&file)?)?;
+    Ok(revision)
+}
+
+/// Returns the key with a revision that has it. If it must be added, it gets the id and the secret of a `restored` file.
+async fn find_or_add(
+    plane: &Plane,
+    secret: &ClusterSecret,
+    restored: Option<&KeyFile>,
+) -> Result<(Revision, KeyRecord), CliError> {
+    loop {
+        let (revision, mut keyring) = match plane.get(KEYS_DOCUMENT).await? {
+            Some(found) => (found.revision, Keyring::decrypt(&found.value, secret)?),
+            None => (Revision::ABSENT, Keyring::default()),
+        };
+        if let Some(key) = keyring.keys.iter().find(|key| key.name == NAME) {
+            return Ok((revision, key.clone()));
+        }
+        let mut key = KeyRecord::generate(NAME, all_rights())?;
+        if let Some(file) = restored.filter(|file| !keyring.revoked.contains(&file.secret)) {
+            key = key.with_credentials(file.id.clone(), file.secret.clone())?;
+        }
+        keyring.keys.push(key.clone());
+        keyring.is_required = Some(true);
+        let outcome = plane.compare_and_set(KEYS_DOCUMENT, revision, keyring.encrypt(secret).into(), &[]).await?;
+        if let CasOutcome::Done(revision) = outcome {
+            return Ok((revision, key));
+        }
+    }
+}
+
+// The files of a data directory that a backup repository saves beside the key folder.
+
+/// The part of a site record that only `star s3 --single` has.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct SingleSite {
+    /// The gateway's generated admin key. One from the environment is not in the directory.
+    s3_key: Option<AdminKey>,
+    /// The key file for Star's own clients, unless its key is revoked. It also has the server's port.
+    client_key: Option<KeyFile>,
+}
+
+impl SingleSite {
+    pub(crate) const DEFAULT_STARS: u16 = super::STARS;
+    /// The name of the client key that each start adds, if it is missing.
+    pub(crate) const KEY_NAME: &str = NAME;
+
+    /// Reads the data directory that contains this key folder. Returns `None` if the folder is elsewhere.
+    pub(crate) fn read(folder: &KeyFolder, keyring: &Keyring) -> Result<Option<Self>, CliError> {
+        let Some(directory) = folder.path().parent().filter(|path| is_single_directory(path)) else { return Ok(None) };
+        let path = directory.join(GENERATED_KEY);
+        let s3_key = match fs::read(&path) {
+            // The parser's error is dropped, because it may quote the secret.
+            Ok(bytes) => Some(
+                serde_json::from_slice(&bytes).map_err(|_| CliError::new(format!("{} is damaged", path.display())))?,
+            ),
+            Err(error) if error.kind() == ErrorKind::NotFound => None,
+            Err(error) => return Err(CliError::new(format!("cannot read {}: {error}", path.display()))),
+        };
+        let file = KeyFile::read(&directory.join(KEY_FILE))?;
+        let is_valid = keyring.keys.iter().any(|key| key.name == Self::KEY_NAME && key.id == file.id);
+        Ok(Some(Self { s3_key, client_key: is_valid.then_some(file) }))
+    }
+
+    /// Removes the keys with revoked secrets, so that the first start generates others.
+    pub(crate) fn remove_keys(&mut self, is_revoked: impl Fn(&Secret) -> bool) {
+        self.s3_key.take_if(|key| is_revoked(&key.secret));
+        self.client_key.take_if(|file| is_revoked(&file.secret));
+    }
+
+    /// Returns the names and contents of the files that make a new data directory. The marker is last, so a start refuses a partial one.
+    pub(crate) fn files(&self) -> Result<Vec<(&'static str, String)>, CliError> {
+        let mut files = Vec::new();
+        if let Some(key) = &self.s3_key {
+            files.push((GENERATED_KEY, serde_json::to_string_pretty(key)?));
+        }
+        if let Some(file) = &self.client_key {
+            files.push((KEY_FILE, serde_json::to_string_pretty(file)?));
+        }
+        files.push((FROM_REPOSITORY, "`star repo site` wrote this directory for a restore.\n".to_owned()));
+        files.push((MARKER, String::new()));
+        Ok(files)
+    }
+
+    /// Names the keys that work from the first start, before a restore lists the others.
+    pub(crate) fn describe_admin_keys(&self) -> String {
+        let ids = self.s3_key.iter().map(|key| &*key.id).chain(self.client_key.iter().map(|file| &*file.id));
+        let ids: Vec<_> = ids.collect();
+        let environment = "If the environment had the admin key, set it again.";
+        if ids.is_empty() {
+            return environment.to_owned();
+        }
+        format!(
+            "These admin keys work again, even if you have replaced them since the last backup: {}. {environment}",
+            ids.join(" ")
+        )
     }
 }

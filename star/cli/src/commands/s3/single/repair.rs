@@ -20,7 +20,7 @@ use star_journal::has_recoverable_data;
 use star_raft::{RaftOptions, StartError, recovery};
 use tracing::warn;
 
-use super::{DataDirectory, config::SERVER_NAME, directory::KEY_FOLDER};
+use super::{DataDirectory, SERVER_NAME, directory::KEY_FOLDER};
 use crate::{
     commands::{server::recover::raft_options, store::journal::OfflineJournal},
     error::CliError,

@@ -1,4 +1,7 @@
-//! Talking to a control plane that several members keep together: what travels, and how a client finds the leader.
+//! The control plane that the servers keep themselves: nothing to install.
+//!
+//! Some servers keep it together (`star_raft`); each server's agent reaches it through an [`EmbeddedClient`]. Calls and
+//! answers are postcard, in the header of one compact frame each way: an [`Envelope`] and a [`Reply`].
 
 use std::{
     fmt::Debug,
@@ -17,17 +20,131 @@ use dashmap::DashMap;
 use serde::{Deserialize, Serialize};
 use star_core::{
     Time,
+    ids::Incarnation,
     message::{ResponseBody, frame::FrameKind, from_postcard, to_postcard},
     network::{Cause, ClientOptions, NetworkError, TcpClient},
     security::{Credentials, Purpose},
 };
 
-use super::Call;
 use crate::{
+    ControlPlane,
     clock::PlaneClock,
     machine::{Answer, Command},
-    plane::PlaneError,
+    plane::{Acquired, CasOutcome, Lease, PlaneError, Renewed, Revision, Versioned, newer},
 };
+
+/// What a client asks; the answer is a [`crate::machine::Answer`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Call {
+    /// To be answered at once.
+    Apply(Command),
+    /// To be answered like [`Command::Get`], as soon as the revision is not `after` or `wait` is over.
+    Watch {
+        /// The document.
+        key: String,
+        /// The revision that the client knows.
+        after: Revision,
+        /// How long to wait at most.
+        wait: Duration,
+    },
+}
+
+// The client of an embedded control plane: the operations of `ControlPlane` as calls.
+
+/// The control plane that servers keep together. Clones share its connections.
+#[derive(Clone, Debug)]
+pub struct EmbeddedClient(Arc<Cluster>);
+
+impl EmbeddedClient {
+    /// A client of the plane that the members at these addresses (`host:port`) keep together, reached through `carrier`.
+    /// It finds the one that leads by itself.
+    pub fn new(carrier: Arc<dyn Carrier>, members: Vec<String>, times: ClusterTimes) -> Self {
+        Self(Arc::new(Cluster::new(carrier, members, times)))
+    }
+
+    async fn apply(&self, command: Command) -> Result<Answer, PlaneError> {
+        self.call(&Call::Apply(command)).await
+    }
+
+    async fn call(&self, call: &Call) -> Result<Answer, PlaneError> {
+        match self.0.call(call).await? {
+            Answer::Refused(why) => Err(PlaneError::Refused(why)),
+            Answer::Busy => Err(self.0.unreachable("it is overloaded".into())),
+            answer => Ok(answer),
+        }
+    }
+
+    fn wrong(&self, answer: &Answer) -> PlaneError {
+        PlaneError::Corrupt { plane: self.0.name.clone(), why: format!("unexpected response: {answer:?}") }
+    }
+}
+
+impl ControlPlane for EmbeddedClient {
+    async fn get(&self, key: &str) -> Result<Option<Versioned>, PlaneError> {
+        match self.apply(Command::Get { key: key.to_owned() }).await? {
+            Answer::Document(document) => Ok(document),
+            other => Err(self.wrong(&other)),
+        }
+    }
+
+    async fn compare_and_set(
+        &self,
+        key: &str,
+        expected: Revision,
+        value: Bytes,
+        unleased: &[String],
+    ) -> Result<CasOutcome, PlaneError> {
+        let unleased = unleased.to_vec();
+        match self.apply(Command::CompareAndSet { key: key.to_owned(), expected, value, unleased }).await? {
+            Answer::Set(outcome) => Ok(outcome),
+            other => Err(self.wrong(&other)),
+        }
+    }
+
+    async fn changed(&self, key: &str, after: Revision) -> Result<Versioned, PlaneError> {
+        let call = Call::Watch { key: key.to_owned(), after, wait: self.0.times.watch };
+        loop {
+            match self.call(&call).await? {
+                Answer::Document(document) => {
+                    if let Some(news) = newer(key, after, document)? {
+                        return Ok(news);
+                    }
+                }
+                other => return Err(self.wrong(&other)),
+            }
+        }
+    }
+
+    async fn acquire(&self, name: &str, holder: Incarnation, ttl: Duration) -> Result<Acquired, PlaneError> {
+        match self.apply(Command::Acquire { name: name.to_owned(), holder, ttl }).await? {
+            Answer::Acquired(acquired) => Ok(acquired),
+            other => Err(self.wrong(&other)),
+        }
+    }
+
+    async fn renew(&self, name: &str, holder: Incarnation, ttl: Duration) -> Result<Renewed, PlaneError> {
+        match self.apply(Command::Renew { name: name.to_owned(), holder, ttl }).await? {
+            Answer::Renewed(renewed) => Ok(renewed),
+            other => Err(self.wrong(&other)),
+        }
+    }
+
+    async fn release(&self, name: &str, holder: Incarnation) -> Result<(), PlaneError> {
+        match self.apply(Command::Release { name: name.to_owned(), holder }).await? {
+            Answer::Released => Ok(()),
+            other => Err(self.wrong(&other)),
+        }
+    }
+
+    async fn leases(&self) -> Result<Vec<Lease>, PlaneError> {
+        match self.apply(Command::Leases).await? {
+            Answer::Leases(leases) => Ok(leases),
+            other => Err(self.wrong(&other)),
+        }
+    }
+}
+
+// Talking to a control plane that several members keep together: what travels, and how a client finds the leader.
 
 /// The header of a `Control` frame that goes to a member of a replicated control plane.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -241,17 +358,17 @@ impl ClusterTimes {
 
 /// The members, and who of them led last.
 #[derive(Debug)]
-pub(super) struct Cluster {
+struct Cluster {
     carrier: Arc<dyn Carrier>,
     /// Their addresses. Leaders that others name are appended, so an index stays valid.
     members: RwLock<Vec<String>>,
     /// The given addresses, for messages.
-    pub(super) name: String,
+    name: String,
     /// An index into `members`.
     preferred: AtomicUsize,
     /// How often a member has failed.
     failures: AtomicUsize,
-    pub(super) times: ClusterTimes,
+    times: ClusterTimes,
 }
 
 /// Members that were asked and have not answered.
@@ -269,7 +386,7 @@ enum Attempt {
 }
 
 impl Cluster {
-    pub(super) fn new(carrier: Arc<dyn Carrier>, members: Vec<String>, times: ClusterTimes) -> Self {
+    fn new(carrier: Arc<dyn Carrier>, members: Vec<String>, times: ClusterTimes) -> Self {
         let more = if members.len() > NAMED_MAX { ", …" } else { "" };
         let name = members[..members.len().min(NAMED_MAX)].join(", ") + more;
         let (preferred, failures) = (AtomicUsize::new(0), AtomicUsize::new(0));
@@ -299,7 +416,7 @@ impl Cluster {
     ///
     /// Whoever is silent may be dead, or slow: another one is asked as well, which knows better who leads, but the first one's
     /// answer is still waited for, and it is not asked again meanwhile.
-    pub(super) async fn call(&self, call: &Call) -> Result<Answer, PlaneError> {
+    async fn call(&self, call: &Call) -> Result<Answer, PlaneError> {
         let mut bytes = Vec::new();
         to_postcard(&Envelope::Client(call.clone()), &mut bytes);
         let bytes = Bytes::from(bytes);
@@ -396,7 +513,7 @@ impl Cluster {
         let _ = self.preferred.compare_exchange(member, next, Ordering::Relaxed, Ordering::Relaxed);
     }
 
-    pub(super) fn unreachable(&self, why: String) -> PlaneError {
+    fn unreachable(&self, why: String) -> PlaneError {
         PlaneError::Unreachable { plane: self.name.clone(), why }
     }
 }
