@@ -75,11 +75,6 @@ impl StarCluster {
         Self::start_with_lease(count, None, LeaseConfig::default().ttl).await
     }
 
-    /// Starts `count` servers with `replicas` replicas of each star (shard), at most `count`, and waits until they are ready.
-    pub async fn start_local_spread(count: usize, replicas: usize) -> Result<Self, LocalError> {
-        Self::start_with_lease(count, Some(replicas), LeaseConfig::default().ttl).await
-    }
-
     /// Starts servers whose leases last `ttl`. Without `replicas`, each holds all objects.
     #[doc(hidden)]
     pub async fn start_with_lease(count: usize, replicas: Option<usize>, ttl: Duration) -> Result<Self, LocalError> {

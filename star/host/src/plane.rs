@@ -63,12 +63,7 @@ impl ControlOptions {
 
     /// A client for programs that are none of the cluster's servers, to be used on one runtime. `ttl_max`: the longest
     /// lease that is asked for.
-    pub fn client(&self, cluster: &str, ttl_max: Duration) -> Result<Plane, PlaneError> {
-        self.client_with(cluster, ttl_max, &PlaneAccess::default())
-    }
-
-    /// Like [`Self::client`], with credentials.
-    pub fn client_with(&self, cluster: &str, ttl_max: Duration, access: &PlaneAccess) -> Result<Plane, PlaneError> {
+    pub fn client(&self, cluster: &str, ttl_max: Duration, access: &PlaneAccess) -> Result<Plane, PlaneError> {
         Ok(match self {
             Self::Embedded { members, .. } => {
                 let (addrs, times) =
@@ -108,7 +103,10 @@ impl ControlPlane {
                     is_shared: false,
                 })
             }
-            _ => Ok(Self { client: options.client(cluster, ttl_max)?, member: None, is_shared: false }),
+            _ => {
+                let client = options.client(cluster, ttl_max, &PlaneAccess::default())?;
+                Ok(Self { client, member: None, is_shared: false })
+            }
         }
     }
 
@@ -123,7 +121,7 @@ impl ControlPlane {
         adjust: impl FnOnce(&mut RaftOptions),
     ) -> Result<Self, HostError> {
         let only_client =
-            || Ok(Self { client: options.client_with(cluster, ttl_max, access)?, member: None, is_shared: false });
+            || Ok(Self { client: options.client(cluster, ttl_max, access)?, member: None, is_shared: false });
         let ControlOptions::Embedded { members, directory } = options else { return only_client() };
         let is_founder = members.iter().any(|member| member.name == me.name);
         if !is_founder && directory.as_os_str().is_empty() {
@@ -138,12 +136,7 @@ impl ControlPlane {
     }
 
     /// What another server of this process needs, which keeps no part.
-    pub fn beside(&self, options: &ControlOptions, cluster: &str, ttl_max: Duration) -> Result<Self, HostError> {
-        self.beside_with(options, cluster, ttl_max, &PlaneAccess::default())
-    }
-
-    /// Like [`Self::beside`], with credentials.
-    pub fn beside_with(
+    pub fn beside(
         &self,
         options: &ControlOptions,
         cluster: &str,
@@ -152,7 +145,7 @@ impl ControlPlane {
     ) -> Result<Self, HostError> {
         let client = match &self.member {
             Some(member) => access.client_of(member, ttl_max),
-            None => options.client_with(cluster, ttl_max, access)?,
+            None => options.client(cluster, ttl_max, access)?,
         };
         Ok(Self { client, member: None, is_shared: false })
     }

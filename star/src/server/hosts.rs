@@ -61,7 +61,7 @@ impl Launcher {
     /// Returns a further client of the control plane, for one runtime.
     pub(super) fn plane_client(&self) -> Result<ControlPlane, HostError> {
         let options = &self.writers[0].options;
-        self.plane.beside_with(&options.control, &options.cluster, options.lease.ttl, &self.access)
+        self.plane.beside(&options.control, &options.cluster, options.lease.ttl, &self.access)
     }
 
     /// Opens the data of all threads before one of them starts, so that a store that cannot be used stops them all.
@@ -178,7 +178,7 @@ fn stop_all(hosts: Vec<Host<Node>>) {
 // Finds the number of stars of a server whose configuration sets none, before its store is laid out.
 //
 // The journal knows the number, or else the mapped store. A server without either assumes that of a new cluster, until its control
-// plane has responded: see [`super::hosts`].
+// plane has responded: see `super::hosts`.
 
 /// How long a server waits for the control plane if its own files are too damaged to show the number.
 const ASK_TIMEOUT: Duration = Duration::from_secs(3);

@@ -57,7 +57,7 @@ pub fn control_plane(config: &Config) -> Result<Plane, StartError> {
         *members = seeds(&options.seeds);
     }
     let access = PlaneAccess::new(config.admin_credentials(), options.redis_files);
-    Ok(options.control.client_with(&options.cluster, options.lease.ttl, &access).map_err(HostError::from)?)
+    Ok(options.control.client(&options.cluster, options.lease.ttl, &access).map_err(HostError::from)?)
 }
 
 /// Connects a server that listens at `bound` to its control plane, and starts its replica of an embedded one.
