@@ -3,31 +3,64 @@
 use std::{pin::Pin, sync::Arc, time::Duration};
 
 use star_core::{
-    Clock, ErrorCode, FailureKind, Key, Time,
-    message::{Request, RequestBody, Response, ResponseBody},
+    Clock, ErrorCode, FailureKind, Time,
+    message::{Request, Response, ResponseBody, frame::FrameKind, from_postcard},
     network::{Call, NetworkError},
+    session::random_number,
 };
-use tokio::time::timeout;
+use tokio::{sync::Mutex, time::timeout};
 
-use super::{
-    ClientError, PAUSE_MAX, PAUSE_MIN, StarClient,
+use crate::{
+    CasOutcome, ClientError, Options,
     directory::{Attempt, Server},
-    exchange::understand,
-    first_attempt::FirstAttempt,
     health::is_read,
-    many, names,
-    servers::is_bulk,
+    many, names, outcome,
+    router::Router,
+    servers::{Servers, is_bulk},
 };
 
 /// The last answer, and whether the request may have been done before it.
 pub(super) type Outcome = (Result<Response, ClientError>, bool);
 
+/// The pause after a failed attempt, which doubles each time, and its bound.
+pub(super) const PAUSE_MIN: Duration = Duration::from_millis(1);
+pub(super) const PAUSE_MAX: Duration = Duration::from_millis(50);
+
 /// A request with a large value is sent so often at most after the time for it was up: bytes that moved gave it more.
 const BULK_ATTEMPTS_MAX: usize = 8;
 
-/// Where a request has come.
+/// The longest wait of a [`FirstAttempt`]. It delays the detection of a silent server.
+const WAIT_MAX: Duration = Duration::from_millis(10);
+
+/// The first attempt of a small SET, without the costs of what only a retry needs.
+///
+/// Most writes end here. Any other outcome, and any longer wait, continues in a [`RetryState`] with the same attempt.
 #[derive(Debug)]
-struct Course {
+pub(super) struct FirstAttempt {
+    pub(super) server: Arc<Server>,
+    /// The request, if it is sent already.
+    pub(super) call: Option<Call>,
+}
+
+impl FirstAttempt {
+    /// Returns the outcome if the server reports one soon.
+    #[inline]
+    pub(super) async fn outcome(&mut self, options: &Options) -> Option<CasOutcome> {
+        let call = self.call.as_mut()?;
+        let limit = WAIT_MAX.min(options.network.request_timeout).min(options.give_up_after);
+        timeout(limit, &mut *call).await.ok()?;
+        let (FrameKind::Response, header, _) = call.answer()? else { return None };
+        let outcome = outcome(from_postcard::<ResponseBody>(header).ok()?).ok()?;
+        let now = Clock.now();
+        self.server.health.note_answer(now);
+        self.server.health.write_latency.record(now.since(call.began()));
+        Some(outcome)
+    }
+}
+
+/// The attempts of one request.
+#[derive(Debug)]
+pub(super) struct RetryState {
     attempt: Attempt,
     deadline: Time,
     /// Before the next attempt.
@@ -45,52 +78,12 @@ struct Course {
     refusal: Option<Box<(Arc<Server>, ClientError)>>,
 }
 
-impl Course {
-    /// Records the error of an attempt that is not the last.
-    fn record(&mut self, server: &Arc<Server>, error: &ClientError) {
-        if let ClientError::Refused(_) = error {
-            self.refusal = Some(Box::new((Arc::clone(server), error.clone())));
-        } else {
-            self.refusal.take_if(|refusal| refusal.0.name == server.name);
-        }
-    }
-
-    /// Returns the outcome after the last attempt. A server's reason explains more than the absence of another server, or than
-    /// the timeout of an attempt that had only the rest of the time.
-    fn end(self, server: &Server, last: ClientError) -> Outcome {
-        let error = match (last, self.refusal) {
-            (ClientError::Network(NetworkError::TimedOut { .. }), Some(refusal)) => refusal.1,
-            (ClientError::Network(error), Some(refusal)) if error.retry() && refusal.0.name != server.name => refusal.1,
-            (last, _) => last,
-        };
-        (Err(error), self.may_be_done)
-    }
-}
-
-impl StarClient {
-    /// The same for a request of which parts may be refused.
-    pub(super) fn call_whole(&self, request: &Request, deadline: Time) -> impl Future<Output = Outcome> {
-        self.call_with_retries(request, deadline, false, None)
-    }
-
-    /// Sends a GET. Returns `TOO_LARGE` at once if the server has no memory now to join the object's chunks.
-    pub(super) async fn get_unless_large(&self, key: Key) -> Result<Response, ClientError> {
-        let deadline = Clock.now() + self.inner.options.give_up_after;
-        self.call_with_retries(&RequestBody::Get { key }.into(), deadline, true, None).await.0
-    }
-
-    /// Sends a request until it succeeds or its time is up. Continues `first`, if there is one.
-    pub(super) async fn call_with_retries(
-        &self,
-        request: &Request,
-        deadline: Time,
-        may_read_chunks: bool,
-        first: Option<FirstAttempt>,
-    ) -> Outcome {
-        let attempt = Attempt { first: self.inner.servers.pick(), number: 0 };
-        let patience = self.inner.servers.pace.patience(&request.body);
+impl RetryState {
+    pub(super) fn new(servers: &Servers, request: &Request, deadline: Time, may_read_chunks: bool) -> Self {
+        let attempt = Attempt { first: servers.pick(), number: 0 };
+        let patience = servers.pace.patience(&request.body);
         let alone = is_bulk(request);
-        let course = Course {
+        Self {
             attempt,
             deadline,
             pause: PAUSE_MIN,
@@ -99,89 +92,71 @@ impl StarClient {
             may_read_chunks,
             may_be_done: false,
             refusal: None,
-        };
-        let now = Clock.now();
-        let first = first.or_else(|| FirstAttempt::new(self, request, now));
-        let preferred = first.as_ref().map(|first| Arc::clone(&first.server));
-        let sent = first.and_then(|first| first.call);
-        let began = sent.as_ref().map_or(now, Call::began);
-        let outcome = self.go(request, course, preferred.as_ref(), sent).await;
-        // Retries count against the first server. A final refusal may be quick at any server.
-        if let Some(server) = preferred.filter(|_| outcome.0.as_ref().err().is_none_or(ClientError::retry)) {
-            server.health.write_latency.record(Clock.now().since(began));
-        }
-        if is_read(&request.body) && !is_bulk(request) && outcome.0.is_ok() {
-            self.inner.servers.pace.note(Clock.now().since(began));
-        }
-        match outcome {
-            (Err(error), true) if names::is_write(&request.body) => (Err(error.with_unknown_outcome()), true),
-            outcome => outcome,
         }
     }
 
     /// Makes the attempts. The first goes to `preferred`, if there is one, and may be `sent` already.
-    async fn go(
-        &self,
+    pub(super) async fn go(
+        mut self,
+        router: &Arc<Router>,
         request: &Request,
-        mut course: Course,
         mut preferred: Option<&Arc<Server>>,
         mut sent: Option<Call>,
     ) -> Outcome {
-        let servers = &self.inner.servers;
+        let servers = router.servers();
         let mut blocked_since = None;
         loop {
             let directory = servers.directory();
             directory.look_after_silent();
             let star = request.body.key().and_then(|key| directory.star_of(key));
-            let server = preferred.take().unwrap_or_else(|| directory.choose(star, course.attempt));
+            let server = preferred.take().unwrap_or_else(|| directory.choose(star, self.attempt));
             let began = Clock.now();
-            self.refresh_if_due(server, began);
+            router.refresh_if_due(server, began);
             let answer = {
-                let mut asked =
-                    std::pin::pin!(self.try_on(server, request, course.deadline, course.alone, sent.take()));
-                let heard = if course.alone {
+                let mut asked = std::pin::pin!(router.try_on(server, request, self.deadline, self.alone, sent.take()));
+                let heard = if self.alone {
                     Some(asked.as_mut().await)
                 } else {
-                    server.while_heard(asked.as_mut(), course.patience).await
+                    server.while_heard(asked.as_mut(), self.patience).await
                 };
                 match heard {
                     Some(answer) => answer,
-                    None => return self.go_on_elsewhere(asked, server, request, course).await,
+                    None => return self.go_on_elsewhere(router, asked, server, request).await,
                 }
             };
             let error = match answer {
-                Ok(response) => return (Ok(response), course.may_be_done),
+                Ok(response) => return (Ok(response), self.may_be_done),
                 Err(error) => error,
             };
             if let ClientError::Refused(refusal) = &error
-                && course.may_read_chunks
+                && self.may_read_chunks
                 && refusal.kind == FailureKind::AssemblyRefused
             {
                 let text = format!("{}, or read it as a stream", refusal.message);
                 return (Err(ClientError::refused(ErrorCode::TooLarge, text)), false);
             }
-            if is_bulk(request) && course.attempt.number < BULK_ATTEMPTS_MAX {
-                course.deadline = course.deadline + Clock.now().since(began);
+            if is_bulk(request) && self.attempt.number < BULK_ATTEMPTS_MAX {
+                self.deadline = self.deadline + Clock.now().since(began);
             }
-            course.may_be_done |= may_have_applied(request, &error);
+            self.may_be_done |= may_have_applied(request, &error);
             if !error.retry()
-                || Clock.now() + course.pause >= course.deadline
-                || self.awaits_operator(&error, star, &mut blocked_since)
+                || Clock.now() + self.pause >= self.deadline
+                || router.awaits_operator(&error, star, &mut blocked_since)
             {
-                return course.end(server, error);
+                return self.end(server, error);
             }
-            course.record(server, &error);
+            self.record(server, &error);
             // An answer may be so large that it takes longer than a request may: alone it is seen to come.
-            course.alone |=
+            self.alone |=
                 is_read(&request.body) && matches!(&error, ClientError::Network(NetworkError::TimedOut { .. }));
             // A server that refuses refuses at once: the pause keeps a client from spinning through all of them.
-            tokio::time::sleep(course.pause).await;
-            course.pause = (course.pause * 2).min(PAUSE_MAX);
-            course.attempt.number += 1;
+            tokio::time::sleep(self.pause).await;
+            self.pause = (self.pause * 2).min(PAUSE_MAX);
+            self.attempt.number += 1;
             if matches!(error, ClientError::Network(_)) {
                 servers.reload_addresses();
                 // Whoever is next may know already who leads instead of a server that is gone.
-                servers.ask_who_serves(servers.directory().choose(star, course.attempt), course.deadline).await;
+                servers.ask_who_serves(servers.directory().choose(star, self.attempt), self.deadline).await;
             }
         }
     }
@@ -189,32 +164,32 @@ impl StarClient {
     /// The server that was asked gives no sign of life: asks others, and takes the first answer, its own if that comes first. A
     /// write has the same request id everywhere, so it takes effect once.
     async fn go_on_elsewhere(
-        &self,
+        mut self,
+        router: &Arc<Router>,
         mut asked: Pin<&mut impl Future<Output = Result<Response, ClientError>>>,
         server: &Arc<Server>,
         request: &Request,
-        mut course: Course,
     ) -> Outcome {
-        let servers = &self.inner.servers;
-        course.attempt.number += 1;
-        course.patience *= 2;
+        let servers = router.servers();
+        self.attempt.number += 1;
+        self.patience *= 2;
         loop {
             let directory = servers.directory();
             let star = request.body.key().and_then(|key| directory.star_of(key));
-            if !directory.choose(star, course.attempt).health.is_silent() {
+            if !directory.choose(star, self.attempt).health.is_silent() {
                 break;
             }
             // Nobody answers. To ask once more would only add to what they have to do.
             directory.look_after_silent();
-            match timeout(course.patience, asked.as_mut()).await {
+            match timeout(self.patience, asked.as_mut()).await {
                 Ok(Ok(response)) => return (Ok(response), true),
                 Ok(Err(error)) => {
-                    course.may_be_done |= may_have_applied(request, &error);
-                    if Clock.now() >= course.deadline {
-                        return course.end(server, error);
+                    self.may_be_done |= may_have_applied(request, &error);
+                    if Clock.now() >= self.deadline {
+                        return self.end(server, error);
                     }
-                    course.record(server, &error);
-                    return self.go_boxed(request, course).await;
+                    self.record(server, &error);
+                    return self.go_boxed(router, request).await;
                 }
                 Err(_) => {}
             }
@@ -222,7 +197,7 @@ impl StarClient {
         let denies_write = |error: &ClientError| {
             (error.claims_not_applied() || error.has_code(ErrorCode::Forgotten)) && names::is_write(&request.body)
         };
-        let mut elsewhere = self.go_boxed(request, course);
+        let mut elsewhere = self.go_boxed(router, request);
         let (first, (answer, may_be_done)) = tokio::select! {
             first = asked.as_mut() => match first {
                 Ok(response) => return (Ok(response), true),
@@ -246,60 +221,81 @@ impl StarClient {
 
     /// Apart, and on the heap: what mostly answers at once must not make room for it.
     fn go_boxed<'a>(
-        &'a self,
+        self,
+        router: &'a Arc<Router>,
         request: &'a Request,
-        course: Course,
     ) -> Pin<Box<dyn Future<Output = Outcome> + Send + 'a>> {
-        Box::pin(self.go(request, course, None, None))
+        Box::pin(self.go(router, request, None, None))
     }
 
-    pub(super) async fn try_once(
-        &self,
-        server: &Server,
-        request: &Request,
-        deadline: Time,
-    ) -> Result<Response, ClientError> {
-        self.try_on(server, request, deadline, is_bulk(request), None).await
+    /// Records the error of an attempt that is not the last.
+    fn record(&mut self, server: &Arc<Server>, error: &ClientError) {
+        if let ClientError::Refused(_) = error {
+            self.refusal = Some(Box::new((Arc::clone(server), error.clone())));
+        } else {
+            self.refusal.take_if(|refusal| refusal.0.name == server.name);
+        }
     }
 
-    async fn try_on(
-        &self,
-        server: &Server,
-        request: &Request,
-        deadline: Time,
-        alone: bool,
-        sent: Option<Call>,
-    ) -> Result<Response, ClientError> {
-        let servers = &self.inner.servers;
-        let response = match sent {
-            Some(call) => {
-                let limit = servers.limit(deadline.since(call.began()));
-                understand(server, server.client.finish(call, limit).await)
-            }
-            None => servers.call_on(server, request, deadline.since(Clock.now()), alone).await,
-        }?;
-        let refusal = match response.body {
-            ResponseBody::Error(failure) => failure,
-            // A part of such a request has no name by which it could be sent again alone.
-            ResponseBody::Many(ref entries) if many::has_text_id(&request.body) => match many::passing_refusal(entries)
-            {
-                Some(failure) => failure,
-                None => return Ok(response),
-            },
-            _ => return Ok(response),
+    /// Returns the outcome after the last attempt. A server's reason explains more than the absence of another server, or than
+    /// the timeout of an attempt that had only the rest of the time.
+    fn end(self, server: &Server, last: ClientError) -> Outcome {
+        let error = match (last, self.refusal) {
+            (ClientError::Network(NetworkError::TimedOut { .. }), Some(refusal)) => refusal.1,
+            (ClientError::Network(error), Some(refusal)) if error.retry() && refusal.0.name != server.name => refusal.1,
+            (last, _) => last,
         };
-        if refusal.kind == FailureKind::KeyRequired && self.inner.options.network.credentials.is_present() {
-            // The connection is older than the key folder. The next one uses it.
-            return Err(NetworkError::broken(server.client.addr(), refusal.message).into());
-        }
-        if refusal.code == ErrorCode::NotServing {
-            self.inner.servers.ask_who_serves(server, deadline).await;
-        }
-        Err(ClientError::Refused(refusal))
+        (Err(error), self.may_be_done)
     }
 }
 
 /// Returns whether an attempt that ended with this error may have applied the request, or a part of it.
 fn may_have_applied(request: &Request, error: &ClientError) -> bool {
     error.has_unknown_outcome() || (matches!(error, ClientError::Refused(_)) && many::has_text_id(&request.body))
+}
+
+/// How long a write is retried if it lacks space. Meanwhile, other writes end, and the servers delete unreferenced chunks.
+const NO_SPACE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The longest pause between attempts. Pauses are random, so that competing clients do not collide again.
+const NO_SPACE_PAUSE_MS_MAX: u64 = 200;
+
+/// The writes of one client that were refused for lack of space. In a small store, the writes in flight may be all that is in the way.
+///
+/// They retry one at a time, because concurrent ones would take each other's space.
+#[derive(Debug, Default)]
+pub(crate) struct RetryQueue {
+    /// When a write last failed in spite of its retries. Those that were queued behind it then make only one more attempt.
+    failed_at: Mutex<Option<Time>>,
+}
+
+fn lacks_space<T>(result: &Result<T, ClientError>) -> bool {
+    result.as_ref().is_err_and(|error| error.has_code(ErrorCode::NoSpace))
+}
+
+impl RetryQueue {
+    pub(crate) async fn run<T, F>(&self, attempt: impl Fn() -> F) -> Result<T, ClientError>
+    where
+        F: Future<Output = Result<T, ClientError>>,
+    {
+        let result = attempt().await;
+        if !lacks_space(&result) {
+            return result;
+        }
+        let refused_at = Clock.now();
+        let mut failed_at = self.failed_at.lock().await;
+        if *failed_at > Some(refused_at) {
+            drop(failed_at);
+            return attempt().await;
+        }
+        let deadline = Clock.now() + NO_SPACE_TIMEOUT;
+        loop {
+            let result = attempt().await;
+            if !lacks_space(&result) || Clock.now() >= deadline {
+                *failed_at = result.is_err().then(|| Clock.now());
+                return result;
+            }
+            tokio::time::sleep(Duration::from_millis(random_number() % NO_SPACE_PAUSE_MS_MAX)).await;
+        }
+    }
 }

@@ -1,28 +1,26 @@
 //! [`BlockingClient`]: the client for programs without an async runtime.
 
 mod objects;
-mod runtime;
 
 use std::{
-    mem,
+    io, mem,
     sync::{Arc, OnceLock},
     time::Duration,
 };
 
 use bytes::Bytes;
 use star_core::{
-    KeyRef, Version,
+    Clock, KeyRef, Version,
     message::{Capacity, Condition, WriteOptions},
     object::{ByteRange, ObjectInfo},
 };
 use star_objstore::OwnerProcess;
-use tokio::time::timeout;
+use tokio::{task::yield_now, time::timeout};
 
 pub use self::objects::{BlockingReader, BlockingWriter};
-use self::runtime::Runtime;
-use super::{
+use crate::{
     CasOutcome, ClientError, Event, Listing, Object, ObjectRef, Options, Page, Room, StarClient, Subscription,
-    mapped::MappedRead,
+    mapped::MappedRead, throttle::Throttle,
 };
 
 /// A client whose operations block the calling thread. It wraps a [`StarClient`] and a runtime of its own.
@@ -72,7 +70,7 @@ impl BlockingClient {
     #[cold]
     fn after_fork(&self) -> Result<&Self, ClientError> {
         if self.successor.get().is_none() {
-            let connect = |addrs: &[String]| Self::connect(addrs, self.client.inner.options.clone());
+            let connect = |addrs: &[String]| Self::connect(addrs, self.client.router().options().clone());
             // The servers that the program named may have been replaced since.
             let new = connect(&self.addrs).or_else(|error| connect(&self.client.addresses()).map_err(|_| error))?;
             // Another thread may have been faster.
@@ -103,7 +101,7 @@ impl BlockingClient {
         let key = KeyRef::new(key);
         // Entering the runtime costs as much as the read.
         let this = self.here()?;
-        match this.client.inner.servers.try_read_mapped(key) {
+        match this.client.router().servers().try_read_mapped(key) {
             Some(object) => Ok(Some(object)),
             None => this.get_otherwise(key),
         }
@@ -112,7 +110,7 @@ impl BlockingClient {
     #[cold]
     #[inline(never)]
     fn get_otherwise(&self, key: KeyRef<'_>) -> Result<Option<Object>, ClientError> {
-        match self.client.inner.servers.read_mapped(key) {
+        match self.client.router().servers().read_mapped(key) {
             MappedRead::Answer(answer) => Ok(answer),
             MappedRead::AskServer => self.ask(key),
         }
@@ -123,7 +121,7 @@ impl BlockingClient {
     pub fn get_ref(&self, key: &str) -> Result<Option<ObjectRef>, ClientError> {
         let key = KeyRef::new(key);
         let this = self.here()?;
-        match this.client.inner.servers.try_pin_mapped(key) {
+        match this.client.router().servers().try_pin_mapped(key) {
             Some(object) => Ok(Some(object)),
             None => this.get_ref_otherwise(key),
         }
@@ -141,7 +139,7 @@ impl BlockingClient {
     #[cold]
     #[inline(never)]
     fn get_ref_otherwise(&self, key: KeyRef<'_>) -> Result<Option<ObjectRef>, ClientError> {
-        match self.client.inner.servers.pin_mapped(key) {
+        match self.client.router().servers().pin_mapped(key) {
             MappedRead::Answer(answer) => Ok(answer),
             MappedRead::AskServer => self.runtime.block_on(self.client.get_ref_or_await_local(key)),
         }
@@ -178,7 +176,7 @@ impl BlockingClient {
     pub fn get_many(&self, keys: &[&str]) -> Result<Vec<Option<Object>>, ClientError> {
         let keys: Vec<KeyRef<'_>> = keys.iter().map(|key| KeyRef::new(key)).collect();
         let this = self.here()?;
-        let read = this.client.inner.servers.read_many_mapped(&keys);
+        let read = this.client.router().servers().read_many_mapped(&keys);
         if read.left.is_empty() {
             return Ok(read.found);
         }
@@ -291,5 +289,36 @@ impl BlockingClient {
     ) -> Result<BlockingReader, ClientError> {
         let this = self.here()?;
         BlockingReader::new(this.runtime.block_on(this.client.reader_of_version(key, version, range))?, &this.runtime)
+    }
+}
+
+/// Processing pending events costs system calls, so a quick series of calls does it only this often.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The runtime of a [`BlockingClient`], which runs only during calls.
+#[derive(Debug)]
+struct Runtime {
+    inner: tokio::runtime::Runtime,
+    next_poll: Throttle,
+}
+
+impl Runtime {
+    fn new() -> io::Result<Self> {
+        let inner = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        Ok(Self { inner, next_poll: Throttle::default() })
+    }
+
+    /// Processes the events that arrived between calls, and then runs `work` to completion.
+    ///
+    /// A write would otherwise use a connection that its server has closed meanwhile, and its outcome would count as unknown.
+    fn block_on<T>(&self, work: impl Future<Output = T>) -> T {
+        if self.next_poll.claim(Clock.now(), POLL_INTERVAL) {
+            self.inner.block_on(async {
+                // The first yield polls the sockets. The second runs the tasks that this has woken.
+                yield_now().await;
+                yield_now().await;
+            });
+        }
+        self.inner.block_on(work)
     }
 }

@@ -23,6 +23,7 @@ use serde::Serialize;
 use star_core::size::parse_size;
 
 use self::directory::Directory;
+pub(crate) use self::read::CacheRead;
 pub use self::{
     entry::CachedFile,
     folder::{Folder, FolderFile},

@@ -1,11 +1,21 @@
 //! What a client knows of a cluster: its servers, and which of them serve which star. It may be old; then servers refuse,
 //! and it is asked for anew.
 
-use std::sync::Arc;
+use std::{pin::Pin, sync::Arc, time::Duration};
 
-use star_core::{ClusterState, Key, ServerRecord, StarId, network::TcpClient};
+use star_core::{
+    Clock, ClusterState, Key, ServerRecord, StarId,
+    message::{Request, RequestBody, frame::FrameKind},
+    network::TcpClient,
+};
+use tokio::time::timeout;
 
-use super::{Options, bulk::Idle, health::Health};
+use crate::{
+    Options,
+    bulk::Idle,
+    health::{Health, PROBE_WITHIN},
+    servers::exchange,
+};
 
 /// A server as clients see it.
 #[derive(Clone, Debug)]
@@ -20,6 +30,46 @@ pub(super) struct Server {
     pub(super) store: Option<String>,
     /// The first server of its machine.
     pub(super) machine: String,
+}
+
+impl Server {
+    /// Asks for a sign of life, in the background, unless that was done a moment ago.
+    pub(super) fn probe(self: &Arc<Self>) {
+        if !self.health.claim_probe() {
+            return;
+        }
+        let server = Arc::clone(self);
+        tokio::spawn(async move {
+            // No object has an empty key: every server refuses this at once, whatever state it is in.
+            let question: Request = RequestBody::Get { key: Key::new("") }.into();
+            let _ = exchange(&server, FrameKind::Request, &question, PROBE_WITHIN).await;
+        });
+    }
+
+    /// Waits for an answer as long as the server gives any sign of life. `None`: it has given none for `patience`, and none
+    /// for as long again after it was asked for one. The answer may still come.
+    pub(super) async fn while_heard<F: Future>(
+        self: &Arc<Self>,
+        mut asked: Pin<&mut F>,
+        patience: Duration,
+    ) -> Option<F::Output> {
+        let mut since = Clock.now();
+        let mut is_probed = false;
+        loop {
+            if let Ok(answer) = timeout(patience, asked.as_mut()).await {
+                return Some(answer);
+            }
+            if self.health.heard() > since {
+                (since, is_probed) = (Clock.now(), false);
+            } else if is_probed {
+                self.health.note_silence();
+                return None;
+            } else {
+                self.probe();
+                is_probed = true;
+            }
+        }
+    }
 }
 
 /// Which attempt of an operation it is: the first server it may go to, drawn once, and how many it has asked.

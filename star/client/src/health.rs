@@ -1,21 +1,16 @@
 //! Which servers answer. A server that is paused or cut off takes connections and requests, and says nothing: only time tells.
 
 use std::{
-    pin::Pin,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, AtomicU64, Ordering},
-    },
+    sync::atomic::{AtomicBool, AtomicU64, Ordering},
     time::Duration,
 };
 
 use star_core::{
-    Clock, Key, Time,
-    message::{ObjectRequest, Request, RequestBody, frame::FrameKind},
+    Clock, Time,
+    message::{ObjectRequest, RequestBody},
 };
-use tokio::time::timeout;
 
-use super::{directory::Server, exchange::exchange, throttle::Throttle, write_route::WriteLatency};
+use crate::{throttle::Throttle, write_route::WriteLatency};
 
 /// How long a read waits for a sign of life before it asks for one: at least, at most, and before anything is known.
 const PATIENCE_MIN: Duration = Duration::from_millis(15);
@@ -26,7 +21,7 @@ const PATIENCE_WRITE: Duration = Duration::from_millis(250);
 
 /// A server that says nothing is asked for a sign of life this often at most, and may take so long for it.
 const PROBE_EVERY: Duration = Duration::from_millis(250);
-const PROBE_WITHIN: Duration = Duration::from_secs(2);
+pub(super) const PROBE_WITHIN: Duration = Duration::from_secs(2);
 
 /// How one server has answered this client lately.
 #[derive(Debug, Default)]
@@ -57,48 +52,13 @@ impl Health {
         self.silent.store(true, Ordering::Relaxed);
     }
 
-    fn heard(&self) -> Time {
+    /// Returns true to one caller if the server may be asked for a sign of life again.
+    pub(super) fn claim_probe(&self) -> bool {
+        self.probe_at.claim(Clock.now(), PROBE_EVERY)
+    }
+
+    pub(super) fn heard(&self) -> Time {
         Time(self.heard.load(Ordering::Relaxed))
-    }
-}
-
-impl Server {
-    /// Asks for a sign of life, in the background, unless that was done a moment ago.
-    pub(super) fn probe(self: &Arc<Self>) {
-        if !self.health.probe_at.claim(Clock.now(), PROBE_EVERY) {
-            return;
-        }
-        let server = Arc::clone(self);
-        tokio::spawn(async move {
-            // No object has an empty key: every server refuses this at once, whatever state it is in.
-            let question: Request = RequestBody::Get { key: Key::new("") }.into();
-            let _ = exchange(&server, FrameKind::Request, &question, PROBE_WITHIN).await;
-        });
-    }
-
-    /// Waits for an answer as long as the server gives any sign of life. `None`: it has given none for `patience`, and none
-    /// for as long again after it was asked for one. The answer may still come.
-    pub(super) async fn while_heard<F: Future>(
-        self: &Arc<Self>,
-        mut asked: Pin<&mut F>,
-        patience: Duration,
-    ) -> Option<F::Output> {
-        let mut since = Clock.now();
-        let mut is_probed = false;
-        loop {
-            if let Ok(answer) = timeout(patience, asked.as_mut()).await {
-                return Some(answer);
-            }
-            if self.health.heard() > since {
-                (since, is_probed) = (Clock.now(), false);
-            } else if is_probed {
-                self.health.note_silence();
-                return None;
-            } else {
-                self.probe();
-                is_probed = true;
-            }
-        }
     }
 }
 
@@ -147,6 +107,8 @@ pub(super) fn is_read(body: &RequestBody) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use star_core::Key;
+
     use super::*;
 
     #[test]

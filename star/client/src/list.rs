@@ -11,9 +11,13 @@ use star_core::{
 };
 use tokio::task::JoinSet;
 
-use super::{
-    ClientError, StarClient,
+#[cfg(doc)]
+use crate::StarClient;
+use crate::{
+    ClientError,
+    attempts::{PAUSE_MAX, PAUSE_MIN},
     directory::{Attempt, Server},
+    router::Router,
 };
 
 /// One page of keys from [`StarClient::list`].
@@ -35,123 +39,83 @@ pub struct Listing {
     pub more: bool,
 }
 
-impl StarClient {
-    /// Returns up to `limit` keys that start with `prefix` and sort after `after`, in ascending byte order.
-    ///
-    /// A page can be shorter than `limit` although more keys follow, so check [`Page::more`]. Each server returns at most 1000 keys,
-    /// and rejects a `limit` of 0. A page is not a snapshot: each star (shard) is read at its own instant during the call.
-    ///
-    /// # Examples
-    ///
-    /// ```no_run
-    /// # async fn example(client: star_client::StarClient) -> Result<(), star_client::ClientError> {
-    /// let mut keys: Vec<String> = Vec::new();
-    /// loop {
-    ///     let page = client.list("users/", keys.last().map(String::as_str), 1000).await?;
-    ///     keys.extend(page.keys);
-    ///     if !page.more {
-    ///         break;
-    ///     }
-    /// }
-    /// # Ok(()) }
-    /// ```
-    pub async fn list(&self, prefix: &str, after: Option<&str>, limit: u32) -> Result<Page, ClientError> {
-        let Listing { entries, more } = self.list_all_stars(prefix, None, after, limit).await?;
-        Ok(Page { keys: entries.into_iter().map(|entry| entry.key).collect(), more })
+/// Sends a [`ListRequest`] to servers that serve all shards between them.
+pub(super) async fn list_all_stars(
+    router: &Arc<Router>,
+    prefix: &str,
+    delimiter: Option<&str>,
+    after: Option<&str>,
+    limit: u32,
+) -> Result<Listing, ClientError> {
+    let ask = |stars: &[StarId]| {
+        let after = after.map(CompactString::from);
+        let delimiter = delimiter.map(CompactString::from);
+        let stars = stars.to_vec();
+        Request::from(ListRequest { prefix: prefix.into(), after, limit, stars, delimiter, within: Vec::new() })
+    };
+    let deadline = Clock.now() + router.options().give_up_after;
+    let directory = router.servers().directory();
+    let mut open: Vec<StarId> = directory.stars().collect();
+    if open.is_empty() {
+        // This client came before the first view: it does not know the stars, and any server may know them by now.
+        return part(router.call(ask(&[])).await?).map(|part| merge(vec![part], limit));
     }
-
-    /// Like [`Self::list`], but returns each object's size, version and attributes.
-    ///
-    /// With a `delimiter` such as `/`, all keys that contain it after the prefix are combined into one entry for each *common prefix*,
-    /// like the folders of a directory. An empty `delimiter` combines nothing.
-    pub async fn scan(
-        &self,
-        prefix: &str,
-        delimiter: &str,
-        after: Option<&str>,
-        limit: u32,
-    ) -> Result<Listing, ClientError> {
-        self.list_all_stars(prefix, Some(delimiter), after, limit).await
-    }
-
-    /// Sends a [`ListRequest`] to servers that serve all shards between them.
-    async fn list_all_stars(
-        &self,
-        prefix: &str,
-        delimiter: Option<&str>,
-        after: Option<&str>,
-        limit: u32,
-    ) -> Result<Listing, ClientError> {
-        let ask = |stars: &[StarId]| {
-            let after = after.map(CompactString::from);
-            let delimiter = delimiter.map(CompactString::from);
-            let stars = stars.to_vec();
-            Request::from(ListRequest { prefix: prefix.into(), after, limit, stars, delimiter, within: Vec::new() })
-        };
-        let deadline = Clock.now() + self.inner.options.give_up_after;
-        let directory = self.inner.servers.directory();
-        let mut open: Vec<StarId> = directory.stars().collect();
-        if open.is_empty() {
-            // This client came before the first view: it does not know the stars, and any server may know them by now.
-            return part(self.call(ask(&[])).await?).map(|part| merge(vec![part], limit));
-        }
-        let mut attempt = Attempt { first: self.inner.servers.pick(), number: 0 };
-        let mut parts = Vec::new();
-        let mut tried = Vec::new();
-        let mut pause = super::PAUSE_MIN;
-        let mut blocked_since = None;
-        loop {
-            let directory = self.inner.servers.directory();
-            directory.look_after_silent();
-            let groups = directory.cover(&open, &tried, attempt);
-            let mut failed = None;
-            open.clear();
-            // Where nobody answers, each attempt waits longer than the last.
-            let patience = self.inner.servers.pace.patience(&ask(&[]).body) * (1 << attempt.number.min(4));
-            for (server, stars, answer) in self.list_at(groups, ask, patience, deadline).await {
-                match answer.and_then(part) {
-                    Ok(part) => parts.push(part),
-                    Err(error) if !error.retry() => return Err(error),
-                    Err(error) => {
-                        tried.push(server);
-                        open.extend(stars);
-                        failed = Some(error);
-                    }
+    let mut attempt = Attempt { first: router.servers().pick(), number: 0 };
+    let mut parts = Vec::new();
+    let mut tried = Vec::new();
+    let mut pause = PAUSE_MIN;
+    let mut blocked_since = None;
+    loop {
+        let directory = router.servers().directory();
+        directory.look_after_silent();
+        let groups = directory.cover(&open, &tried, attempt);
+        let mut failed = None;
+        open.clear();
+        // Where nobody answers, each attempt waits longer than the last.
+        let patience = router.servers().pace.patience(&ask(&[]).body) * (1 << attempt.number.min(4));
+        for (server, stars, answer) in list_at(router, groups, ask, patience, deadline).await {
+            match answer.and_then(part) {
+                Ok(part) => parts.push(part),
+                Err(error) if !error.retry() => return Err(error),
+                Err(error) => {
+                    tried.push(server);
+                    open.extend(stars);
+                    failed = Some(error);
                 }
             }
-            match failed {
-                None => return Ok(merge(parts, limit)),
-                Some(error) if Clock.now() + pause >= deadline => return Err(error),
-                Some(error) if self.awaits_operator(&error, None, &mut blocked_since) => return Err(error),
-                Some(_) => tokio::time::sleep(pause).await,
-            }
-            pause = (pause * 2).min(super::PAUSE_MAX);
-            attempt.number += 1;
         }
+        match failed {
+            None => return Ok(merge(parts, limit)),
+            Some(error) if Clock.now() + pause >= deadline => return Err(error),
+            Some(error) if router.awaits_operator(&error, None, &mut blocked_since) => return Err(error),
+            Some(_) => tokio::time::sleep(pause).await,
+        }
+        pause = (pause * 2).min(PAUSE_MAX);
+        attempt.number += 1;
     }
+}
 
-    /// Asks servers, each for some stars, at the same time. The answers, with the address that was asked and the stars.
-    async fn list_at(
-        &self,
-        groups: Vec<(Arc<Server>, Vec<StarId>)>,
-        ask: impl Fn(&[StarId]) -> Request,
-        patience: Duration,
-        deadline: Time,
-    ) -> Vec<(String, Vec<StarId>, Result<Response, ClientError>)> {
-        let mut asked = JoinSet::new();
-        for (server, stars) in groups {
-            let (client, request) = (self.clone(), ask(&stars));
-            asked.spawn(async move {
-                let addr = server.client.addr().to_owned();
-                let answer = server.while_heard(pin!(client.try_once(&server, &request, deadline)), patience).await;
-                let timed_out =
-                    || NetworkError::TimedOut { addr: addr.clone(), waited_ms: 2 * patience.as_millis() as u64 };
-                let answer = answer.unwrap_or_else(|| Err(timed_out().into()));
-                (addr, stars, answer)
-            });
-        }
-        asked.join_all().await
+/// Asks servers, each for some stars, at the same time. The answers, with the address that was asked and the stars.
+async fn list_at(
+    router: &Arc<Router>,
+    groups: Vec<(Arc<Server>, Vec<StarId>)>,
+    ask: impl Fn(&[StarId]) -> Request,
+    patience: Duration,
+    deadline: Time,
+) -> Vec<(String, Vec<StarId>, Result<Response, ClientError>)> {
+    let mut asked = JoinSet::new();
+    for (server, stars) in groups {
+        let (router, request) = (Arc::clone(router), ask(&stars));
+        asked.spawn(async move {
+            let addr = server.client.addr().to_owned();
+            let answer = server.while_heard(pin!(router.try_once(&server, &request, deadline)), patience).await;
+            let timed_out =
+                || NetworkError::TimedOut { addr: addr.clone(), waited_ms: 2 * patience.as_millis() as u64 };
+            let answer = answer.unwrap_or_else(|| Err(timed_out().into()));
+            (addr, stars, answer)
+        });
     }
+    asked.join_all().await
 }
 
 /// Returns the answer of one server, for some stars.

@@ -1,168 +1,84 @@
 //! Requests with many keys. One server is asked for all of them; a part that it refuses for a passing reason, mostly since
 //! it does not serve the part's star, is sent again by itself, to a server that does.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use star_core::{
-    Clock, ErrorCode, Failure, Key, KeyRef, RequestId, Time, Version,
+    Clock, ErrorCode, Failure, Key, KeyRef, RequestId, Version,
     admission::{PARTS_MAX, refuse_key},
-    message::{Condition, ManyEntry, ObjectRequest, Request, RequestBody, Response, ResponseBody, SetEntry},
+    message::{Condition, ManyEntry, Request, RequestBody, Response, ResponseBody, SetEntry},
     network::NetworkError,
     store::Encoding,
 };
-use tokio::task::JoinSet;
 
-use super::{
-    ClientError, Object, StarClient,
-    mapped::{ManyRead, MappedRead},
-    object,
-};
+use crate::{ClientError, Object, mapped::MappedRead, object, router::Router};
 
-/// [`StarClient::get_leading`] stops copying from a mapped store at this many bytes.
+/// [`read_leading`] stops copying from a mapped store at this many bytes.
 const LEADING_BYTES: usize = 1 << 20;
 /// The default of `[limits] key_bytes_max`.
 const USUAL_KEY_BYTES_MAX: usize = 1 << 10;
 
-impl StarClient {
-    /// Reads the first keys of a list: at least one, and as many more as fit into a bounded amount of memory.
-    ///
-    /// The result holds one answer of a server, which `[limits] value_bytes_max` bounds, or 1 MiB and one object from a mapped store.
-    /// Call it again with the remaining keys. An error is about the first key. `TOO_LARGE` means that its object needs
-    /// [`Self::reader`].
-    pub async fn get_leading(&self, keys: &[&str]) -> Result<Vec<Option<Object>>, ClientError> {
-        let (mut found, mut bytes) = (Vec::new(), 0);
-        for key in keys {
-            let MappedRead::Answer(object) = self.inner.servers.read_mapped_value(KeyRef::new(key)) else { break };
-            bytes += object.as_ref().map_or(0, |object| object.value.len());
-            found.push(object);
-            if bytes >= LEADING_BYTES {
-                break;
-            }
+/// Reads as many of the first keys as fit into one response, or into [`LEADING_BYTES`] from a mapped store.
+pub(super) async fn read_leading(router: &Arc<Router>, keys: &[&str]) -> Result<Vec<Option<Object>>, ClientError> {
+    let (mut found, mut bytes) = (Vec::new(), 0);
+    for key in keys {
+        let MappedRead::Answer(object) = router.servers().read_mapped_value(KeyRef::new(key)) else { break };
+        bytes += object.as_ref().map_or(0, |object| object.value.len());
+        found.push(object);
+        if bytes >= LEADING_BYTES {
+            break;
         }
-        if found.is_empty() && keys.len() > 1 {
-            let keys = keys.iter().take(PARTS_MAX).map(|key| Key::new(*key)).collect();
-            let deadline = Clock.now() + self.inner.options.give_up_after;
-            match self.call_whole(&RequestBody::GetMany { keys }.into(), deadline).await.0 {
-                Ok(answer) => found.extend(split(answer)?.into_iter().map_while(|part| object(part).ok())),
-                Err(ClientError::Refused(_) | ClientError::Network(NetworkError::AnswerTooLarge { .. })) => {}
-                Err(error) => return Err(error),
-            }
-        }
-        if let (true, Some(first)) = (found.is_empty(), keys.first()) {
-            found.push(object(self.get_unless_large(Key::new(*first)).await?)?);
-        }
-        Ok(found)
     }
+    if found.is_empty() && keys.len() > 1 {
+        let keys = keys.iter().take(PARTS_MAX).map(|key| Key::new(*key)).collect();
+        let deadline = Clock.now() + router.options().give_up_after;
+        match router.call_whole(&RequestBody::GetMany { keys }.into(), deadline).await.0 {
+            Ok(answer) => found.extend(split(answer)?.into_iter().map_while(|part| object(part).ok())),
+            Err(ClientError::Refused(_) | ClientError::Network(NetworkError::AnswerTooLarge { .. })) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    if let (true, Some(first)) = (found.is_empty(), keys.first()) {
+        found.push(object(router.get_unless_large(Key::new(*first)).await?)?);
+    }
+    Ok(found)
+}
 
-    /// Returns copies of the objects of `keys`, in the same order, with `None` for each key that has no object.
-    ///
-    /// Each read is linearizable, but together they are not a snapshot. A mapped store serves the keys that it can, faster than
-    /// separate calls. The rest go to a server in requests of up to 1024 keys.
-    pub async fn get_many(&self, keys: &[&str]) -> Result<Vec<Option<Object>>, ClientError> {
-        let keys: Vec<KeyRef<'_>> = keys.iter().map(|key| KeyRef::new(key)).collect();
-        let read = self.inner.servers.read_many_mapped(&keys);
-        self.read_left(&keys, read).await
+/// Returns the longest key that the default limit refuses. Fails for a key that no limit allows.
+pub(super) fn longest_doubtful_key(keys: &[&str]) -> Result<Option<Key>, ClientError> {
+    let mut longest: Option<Key> = None;
+    for key in keys.iter().map(|key| Key::new(*key)).filter(|key| refuse_key(key, USUAL_KEY_BYTES_MAX).is_some()) {
+        if let Some(ResponseBody::Error(failure)) = refuse_key(&key, usize::MAX) {
+            return Err(ClientError::Refused(failure));
+        }
+        longest = longest.into_iter().chain([key]).max_by_key(|key| key.as_str().len());
     }
+    Ok(longest)
+}
 
-    /// Asks a server for what a mapped store did not answer.
-    pub(super) async fn read_left(
-        &self,
-        keys: &[KeyRef<'_>],
-        read: ManyRead,
-    ) -> Result<Vec<Option<Object>>, ClientError> {
-        let ManyRead { mut found, left, .. } = read;
-        for places in left.chunks(PARTS_MAX) {
-            let asked = places.iter().map(|place| keys[*place].to_key()).collect();
-            let answered = split(self.call(RequestBody::GetMany { keys: asked }.into()).await?)?;
-            if answered.len() != places.len() {
-                return Err(ClientError::unexpected("the number of results differs from the number of keys"));
-            }
-            for (place, part) in places.iter().zip(answered) {
-                found[*place] = match object(part) {
-                    Err(error) if error.has_code(ErrorCode::TooLarge) => {
-                        Box::pin(self.get_in_chunks(&keys[*place].to_key())).await?
-                    }
-                    object => object?,
-                };
-            }
-        }
-        Ok(found)
+/// Writes objects in one request, and returns their versions.
+pub(super) async fn write(router: &Arc<Router>, objects: &[(&str, Bytes)]) -> Result<Vec<Version>, ClientError> {
+    let mut value = Vec::with_capacity(objects.iter().map(|(_, value)| value.len()).sum());
+    let mut entries = Vec::with_capacity(objects.len());
+    for (key, bytes) in objects {
+        let value_bytes = u32::try_from(bytes.len()).map_err(|_| ClientError::unexpected("a value over 4 GiB"))?;
+        entries.push(SetEntry { key: Key::new(*key), encoding: Encoding::Raw, value_bytes, born: 0 });
+        value.extend_from_slice(bytes);
     }
-
-    /// Fails if the servers would refuse one of `keys` as empty, internal or too long. It asks only about keys that the default limit refuses.
-    #[doc(hidden)]
-    pub async fn check_keys(&self, keys: &[&str]) -> Result<(), ClientError> {
-        let mut longest: Option<Key> = None;
-        for key in keys.iter().map(|key| Key::new(*key)).filter(|key| refuse_key(key, USUAL_KEY_BYTES_MAX).is_some()) {
-            if let Some(ResponseBody::Error(failure)) = refuse_key(&key, usize::MAX) {
-                return Err(ClientError::Refused(failure));
-            }
-            longest = longest.into_iter().chain([key]).max_by_key(|key| key.as_str().len());
-        }
-        let Some(key) = longest else { return Ok(()) };
-        self.call(ObjectRequest::CheckSpace { key, value_bytes: 0 }.into()).await.map(drop)
-    }
-
-    /// Writes up to 1024 objects in one request, and returns their versions in the same order.
-    ///
-    /// This is not a transaction. Each write is applied on its own, and after an error some of them may have been applied.
-    /// An invalid key is refused before anything is written.
-    pub async fn set_many(&self, objects: &[(&str, Bytes)]) -> Result<Vec<Version>, ClientError> {
-        self.check_keys(&objects.iter().map(|(key, _)| *key).collect::<Vec<_>>()).await?;
-        let mut value = Vec::with_capacity(objects.iter().map(|(_, value)| value.len()).sum());
-        let mut entries = Vec::with_capacity(objects.len());
-        for (key, bytes) in objects {
-            let value_bytes = u32::try_from(bytes.len()).map_err(|_| ClientError::unexpected("a value over 4 GiB"))?;
-            entries.push(SetEntry { key: Key::new(*key), encoding: Encoding::Raw, value_bytes, born: 0 });
-            value.extend_from_slice(bytes);
-        }
-        let body = RequestBody::SetMany { entries, request_id: RequestId::Unnamed };
-        let request = Request { body, value: value.into() };
-        self.call(request)
-            .await
-            .and_then(parts)
-            .map_err(ClientError::for_batch)?
-            .into_iter()
-            .map(|answer| match answer.body {
-                ResponseBody::Written { version } => Ok(version),
-                other => Err(ClientError::unexpected(&other)),
-            })
-            .collect()
-    }
-
-    /// Sends the parts that were refused for a passing reason again, each by itself and under its own name. Says, too,
-    /// whether one of them may have been done before its last answer.
-    pub(super) async fn ask_again_for_parts(
-        &self,
-        request: &Request,
-        refused: Response,
-        deadline: Time,
-    ) -> (Result<Response, ClientError>, bool) {
-        let mut may_be_done = false;
-        let mut answers = match split(refused) {
-            Ok(answers) => answers,
-            Err(error) => return (Err(error), may_be_done),
-        };
-        let mut again = JoinSet::new();
-        for (place, single) in singles(request).enumerate() {
-            let Some(code) = answers.get(place).and_then(|answer| passing(&answer.body)).map(|failure| failure.code)
-            else {
-                continue;
-            };
-            may_be_done |= code == ErrorCode::Unfinished;
-            let client = self.clone();
-            again.spawn(async move { (place, client.call_whole(&single, deadline).await) });
-        }
-        while let Some(done) = again.join_next().await {
-            let (place, (answer, part_may_be_done)) = done.expect("request tasks neither panic nor are aborted");
-            may_be_done |= part_may_be_done;
-            answers[place] = match answer {
-                Ok(answer) => answer,
-                Err(ClientError::Refused(failure)) => ResponseBody::Error(failure).into(),
-                Err(error) => return (Err(error), may_be_done),
-            };
-        }
-        (Ok(joined(answers)), may_be_done)
-    }
+    let body = RequestBody::SetMany { entries, request_id: RequestId::Unnamed };
+    let request = Request { body, value: value.into() };
+    router
+        .call(request)
+        .await
+        .and_then(parts)
+        .map_err(ClientError::for_batch)?
+        .into_iter()
+        .map(|answer| match answer.body {
+            ResponseBody::Written { version } => Ok(version),
+            other => Err(ClientError::unexpected(&other)),
+        })
+        .collect()
 }
 
 /// The results of a `SetMany` of which some parts are sent again, because their shards have refused the client's id.
@@ -221,7 +137,7 @@ pub(super) fn passing_refusal(entries: &[ManyEntry]) -> Option<Failure> {
     entries.iter().find_map(|entry| passing(&entry.body)).cloned()
 }
 
-fn passing(body: &ResponseBody) -> Option<&Failure> {
+pub(super) fn passing(body: &ResponseBody) -> Option<&Failure> {
     match body {
         ResponseBody::Error(failure) if failure.code.retry() && failure.code != ErrorCode::NoSpace => Some(failure),
         _ => None,
@@ -234,7 +150,7 @@ pub(super) fn has_text_id(body: &RequestBody) -> bool {
 }
 
 /// The parts of a request with many keys, each as a request of its own.
-fn singles(request: &Request) -> impl Iterator<Item = Request> {
+pub(super) fn singles(request: &Request) -> impl Iterator<Item = Request> {
     let (keys, entries, whole_id) = match &request.body {
         RequestBody::GetMany { keys } => (keys.as_slice(), &[][..], None),
         RequestBody::SetMany { entries, request_id } => (&[][..], entries.as_slice(), Some(request_id)),
@@ -264,7 +180,7 @@ fn parts(answer: Response) -> Result<Vec<Response>, ClientError> {
 }
 
 /// The answers to the parts of a request with many keys.
-fn split(answer: Response) -> Result<Vec<Response>, ClientError> {
+pub(super) fn split(answer: Response) -> Result<Vec<Response>, ClientError> {
     let ResponseBody::Many(entries) = answer.body else {
         return Err(ClientError::unexpected(&answer.body));
     };
@@ -279,7 +195,7 @@ fn split(answer: Response) -> Result<Vec<Response>, ClientError> {
 }
 
 /// The opposite of [`split`].
-fn joined(answers: Vec<Response>) -> Response {
+pub(super) fn joined(answers: Vec<Response>) -> Response {
     let mut value = Vec::with_capacity(answers.iter().map(|answer| answer.value.len()).sum());
     let part = |Response { body, value: own }: Response| {
         value.extend_from_slice(&own);

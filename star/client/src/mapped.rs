@@ -6,7 +6,7 @@ use std::{
     ops::Deref,
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicU64, AtomicUsize, Ordering},
     },
     time::Duration,
 };
@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use star_core::{Clock, ClusterState, KeyRef, Version, store::Encoding};
 use star_objstore::{AHEAD, Answer, AtPath, Described, Evicted, OpenError, Place, Reader, Reason, Ref};
 
-use super::{Object, Value, store_set::StoreSet, throttle::Throttle};
+use crate::{Object, Value, throttle::Throttle};
 
 /// How long a mapped store that cannot answer any more is left alone before another is looked for.
 const REOPEN_AFTER: Duration = Duration::from_secs(1);
@@ -464,5 +464,63 @@ impl Drop for Mapped {
                 (held.reader, held.store_set) = (None, None);
             }
         });
+    }
+}
+
+/// The readers of one server's mapped stores, with a cache of which reader serves which star.
+///
+/// A server has one store for each write thread, with the objects of some stars (shards).
+#[derive(Debug)]
+struct StoreSet {
+    readers: Vec<Arc<Reader>>,
+    /// For each star, the index of the reader that last served it.
+    last_reader: Vec<AtomicUsize>,
+}
+
+impl StoreSet {
+    /// Creates a set from one or more readers of the same cluster.
+    fn new(readers: Vec<Arc<Reader>>) -> Self {
+        let last_reader = (0..readers[0].stars()).map(|_| AtomicUsize::new(0)).collect();
+        Self { readers, last_reader }
+    }
+
+    fn cached_index(&self, key: KeyRef<'_>) -> &AtomicUsize {
+        &self.last_reader[usize::from(key.star(self.last_reader.len() as u16).0)]
+    }
+
+    /// Returns the index of the reader that last served the key's star.
+    fn index_of(&self, key: KeyRef<'_>) -> usize {
+        self.cached_index(key).load(Ordering::Relaxed)
+    }
+
+    /// Returns the reader that last served the key's star.
+    fn reader_of(&self, key: KeyRef<'_>) -> &Reader {
+        &self.readers[self.index_of(key)]
+    }
+
+    /// Prefetches each key from its reader into the CPU cache.
+    fn prefetch(&self, keys: &[KeyRef<'_>]) {
+        for (index, reader) in self.readers.iter().enumerate() {
+            let own_keys: Vec<KeyRef<'_>> = keys.iter().copied().filter(|key| self.index_of(*key) == index).collect();
+            reader.prefetch(&own_keys);
+        }
+    }
+
+    /// Tries `read` on each reader, and caches the first that succeeds.
+    ///
+    /// If none succeeds, returns the reason of the last reader that serves the star, or `NotServing`.
+    fn search<R>(&self, key: KeyRef<'_>, read: impl Fn(&Reader) -> Result<R, Reason>) -> Result<R, Reason> {
+        let mut last_reason = Reason::NotServing;
+        for (index, reader) in self.readers.iter().enumerate() {
+            match read(reader) {
+                Ok(answer) => {
+                    self.cached_index(key).store(index, Ordering::Relaxed);
+                    return Ok(answer);
+                }
+                Err(Reason::NotServing) => {}
+                Err(reason) => last_reason = reason,
+            }
+        }
+        Err(last_reason)
     }
 }

@@ -5,8 +5,8 @@ use std::time::Duration;
 use star_core::{ErrorCode, network::ClientOptions, security::Credentials};
 
 #[cfg(doc)]
-use crate::BlockingClient;
-use crate::{Cache, ClientError, StarClient};
+use crate::{BlockingClient, StarClient};
+use crate::{Cache, ClientError};
 
 /// No server takes more: one and a half times the most that `[limits] value_bytes_max` can be.
 const FRAME_BYTES_MAX: u64 = 3 << 30;
@@ -81,11 +81,4 @@ pub enum Transport {
     Tcp,
     /// Like `Auto`, but `connect` fails if it cannot open a mapped store. Reads that the store cannot serve still use TCP.
     Shm,
-}
-
-impl StarClient {
-    /// Returns the credentials with which this client connects.
-    pub fn credentials(&self) -> &Credentials {
-        &self.inner.options.network.credentials
-    }
 }

@@ -9,21 +9,21 @@ use std::{
     time::Duration,
 };
 
+use bytes::Bytes;
 use parking_lot::RwLock;
 use star_core::{
-    Clock, ClusterState, KeyRef, Time,
-    message::{Local, ObjectRequest, Request, RequestBody, Response, ResponseBody, Wire, frame::FrameKind},
+    Clock, ClusterState, ErrorCode, FailureKind, Key, KeyRef, Time,
+    message::{Capacity, Local, ObjectRequest, Request, RequestBody, Response, ResponseBody, Wire, frame::FrameKind},
     network::{Cause, NetworkError, TcpClient},
     status::ServerStatus,
 };
 use star_objstore::{Evicted, Reason};
 use tokio::{task::JoinSet, time::timeout};
 
-use super::{
+use crate::{
     ClientError, Object, Options, Transport,
     bulk::{self, BULK_BYTES},
     directory::{Attempt, Directory, Given, Server},
-    exchange::{exchange, understand},
     health::Pace,
     mapped::{LocalRead, ManyRead, Mapped, MappedRead, ObjectRef, copy_of},
     names::Names,
@@ -71,6 +71,46 @@ pub(super) async fn ask_status(client: TcpClient) -> Result<ServerStatus, Client
         }
         Response { body: ResponseBody::Error(failure), .. } => Err(ClientError::Refused(failure)),
         other => Err(ClientError::unexpected(other.body)),
+    }
+}
+
+/// Sends a message and waits for the answer.
+pub(super) async fn exchange<M: Wire>(
+    server: &Server,
+    kind: FrameKind,
+    message: &M,
+    limit: Duration,
+) -> Result<Response, NetworkError> {
+    understand(server, server.client.exchange_message(kind, message, limit).await)
+}
+
+/// Reads an answer, and notes whether there is one.
+pub(super) fn understand(
+    server: &Server,
+    answer: Result<(FrameKind, Bytes, Bytes), NetworkError>,
+) -> Result<Response, NetworkError> {
+    let (kind, header, tail) = match answer {
+        Ok(answer) => answer,
+        Err(error) => {
+            // Whether a server that is late is there at all, others find out: see `while_heard`.
+            if matches!(error, NetworkError::Unreachable { .. } | NetworkError::Broken { .. }) {
+                server.health.note_silence();
+            }
+            return Err(error);
+        }
+    };
+    server.health.note_answer(Clock.now());
+    let unexpected = |reason: String| NetworkError::Unexpected { addr: server.client.addr().to_owned(), reason };
+    if kind != FrameKind::Response {
+        return Err(unexpected(format!("a frame of kind {kind:?}")));
+    }
+    let response = Response::decode(&header, tail).map_err(unexpected)?;
+    match response.body {
+        // The connection has outlasted its certificate. The next one presents the current one.
+        ResponseBody::Error(failure) if failure.kind == FailureKind::CertificateRefused => {
+            Err(NetworkError::broken(server.client.addr(), failure.message))
+        }
+        _ => Ok(response),
     }
 }
 
@@ -191,6 +231,11 @@ impl Servers {
         self.value_bytes_max.load(Ordering::Relaxed).try_into().unwrap_or(usize::MAX)
     }
 
+    pub(super) fn star_count(&self) -> Result<u16, ClientError> {
+        let stars = u16::try_from(self.directory().stars().count()).ok().filter(|stars| *stars > 0);
+        stars.ok_or_else(|| ClientError::refused(ErrorCode::NotServing, "the cluster has no view yet"))
+    }
+
     /// What is known now.
     pub(super) fn directory(&self) -> Arc<Directory> {
         Arc::clone(&self.directory.read())
@@ -243,6 +288,14 @@ impl Servers {
         limit: Duration,
     ) -> Result<ResponseBody, NetworkError> {
         exchange(server, FrameKind::Local, question, limit).await.map(|response| response.body)
+    }
+
+    pub(super) async fn capacity_of(&self, server: &Server) -> Result<Capacity, ClientError> {
+        match self.ask_local(server, &Local::Capacity, self.options.give_up_after).await? {
+            ResponseBody::Capacity(capacity) => Ok(capacity),
+            ResponseBody::Error(failure) => Err(ClientError::Refused(failure)),
+            other => Err(ClientError::unexpected(other)),
+        }
     }
 
     /// Asks a server that is up, and does not serve what was asked of it, who does. Seldom, and for one operation of many.
@@ -335,6 +388,11 @@ impl Servers {
         let directory = self.directory();
         let server = directory.all().iter().find(|server| server.store.as_ref() == Some(&path))?;
         Some((Arc::clone(server), path))
+    }
+
+    /// Returns the server on this machine and its store, unless that shows that it takes no writes. It may then be too sick to say so.
+    pub(super) fn local_origin(&self, key: &Key) -> Option<(Arc<Server>, String)> {
+        self.of_this_machine(Some(key.into())).filter(|_| !self.is_out_of_service(key.into()))
     }
 
     /// The servers whose mapped stores this client reads from, or any server.

@@ -9,7 +9,9 @@ use star_core::{
 };
 use tokio::{task::JoinSet, time::timeout};
 
-use super::{ClientError, StarClient, directory::Server, ears::Ears};
+#[cfg(doc)]
+use crate::StarClient;
+use crate::{ClientError, directory::Server, ears::Ears, router::Router, servers::Servers};
 
 /// How long a server keeps a question without an answer.
 pub(super) const WAIT: Duration = Duration::from_secs(2);
@@ -42,7 +44,7 @@ pub enum Event {
 /// a star moves to other servers. Directly after `Missed`, earlier events may be delivered again.
 #[derive(Debug)]
 pub struct Subscription {
-    client: StarClient,
+    router: Arc<Router>,
     prefix: CompactString,
     ears: Ears,
     /// Questions under way, each with the number of its ear.
@@ -62,31 +64,11 @@ pub(super) struct Answer {
     pub(super) next: Position,
 }
 
-impl StarClient {
-    /// Starts watching the keys that start with `prefix`. An empty prefix matches all keys.
-    ///
-    /// The subscription reports changes from the time when this call returns.
-    ///
-    /// # Examples
-    ///
-    /// ```no_run
-    /// use star_client::Event;
-    ///
-    /// # async fn example(client: star_client::StarClient) -> Result<(), star_client::ClientError> {
-    /// let mut subscription = client.subscribe("users/").await?;
-    /// loop {
-    ///     match subscription.next().await? {
-    ///         Event::Changed(change) if change.value_bytes.is_none() => println!("{} was deleted", change.key),
-    ///         Event::Changed(change) => println!("{} has version {}", change.key, change.version),
-    ///         Event::Missed => println!("events were lost: read the keys again"),
-    ///     }
-    /// }
-    /// # }
-    /// ```
-    pub async fn subscribe(&self, prefix: &str) -> Result<Subscription, ClientError> {
-        let (client, prefix) = (self.clone(), prefix.into());
+impl Subscription {
+    /// Subscribes, and waits until the servers report changes.
+    pub(crate) async fn begin(router: Arc<Router>, prefix: CompactString) -> Result<Self, ClientError> {
         let (ears, asked, events) = (Ears::default(), JoinSet::new(), VecDeque::new());
-        let mut new = Subscription { client, prefix, ears, asked, events, deaf_since: None, say_at: None };
+        let mut new = Self { router, prefix, ears, asked, events, deaf_since: None, say_at: None };
         let began = Clock.now();
         loop {
             new.listen().await?;
@@ -96,15 +78,13 @@ impl StarClient {
                 new.events.clear();
                 return Ok(new);
             }
-            if passed >= self.inner.options.give_up_after {
+            if passed >= new.router.options().give_up_after {
                 let text = "cannot watch for changes: no reachable server serves a star yet; try again later";
                 return Err(ClientError::Refused(Failure::new(ErrorCode::NotServing, text)));
             }
         }
     }
-}
 
-impl Subscription {
     /// Waits for the next event, without a timeout. It is cancel safe: dropping the future loses no event.
     ///
     /// # Errors
@@ -122,10 +102,10 @@ impl Subscription {
 
     /// Asks whoever is to be asked, and takes one answer, if one comes soon.
     async fn listen(&mut self) -> Result<(), ClientError> {
-        let servers = &self.client.inner.servers;
+        let servers = self.router.servers();
         // Before anything is known of a cluster, and when what is known seems to be old.
         if self.ears.wants_views() {
-            let deadline = Clock.now() + self.client.inner.options.give_up_after;
+            let deadline = Clock.now() + self.router.options().give_up_after;
             servers.ask_who_serves(&servers.any(), deadline).await;
         }
         let directory = servers.directory();
@@ -134,10 +114,10 @@ impl Subscription {
         let nearest = nearest.and_then(|name| directory.all().iter().position(|one| one.name == name));
         self.ears.cover(&directory, nearest.unwrap_or_else(|| servers.pick()), &mut self.events);
         for (ear, server, after, pause) in self.ears.whom_to_ask() {
-            let (client, prefix) = (self.client.clone(), self.prefix.clone());
+            let (router, prefix) = (Arc::clone(&self.router), self.prefix.clone());
             self.asked.spawn(async move {
                 tokio::time::sleep(pause).await;
-                (ear, client.ask_for_notices(&server, prefix, after).await)
+                (ear, ask_for_notices(router.servers(), &server, prefix, after).await)
             });
         }
         let began = Clock.now();
@@ -159,7 +139,7 @@ impl Subscription {
                 self.ears.failed(ear);
                 let now = Clock.now();
                 let since = *self.deaf_since.get_or_insert(now);
-                if !error.retry() || now.since(since) >= self.client.inner.options.give_up_after {
+                if !error.retry() || now.since(since) >= self.router.options().give_up_after {
                     self.deaf_since = None;
                     return Err(error);
                 }
@@ -184,19 +164,17 @@ impl Subscription {
     }
 }
 
-impl StarClient {
-    async fn ask_for_notices(
-        &self,
-        server: &Arc<Server>,
-        prefix: CompactString,
-        after: Option<Position>,
-    ) -> Result<Answer, ClientError> {
-        let question =
-            Local::Watch { prefix, after, limit: NOTICES, wait_ms: WAIT.as_millis() as u32, wants_service: true };
-        match self.inner.servers.ask_local_within(server, &question, WAIT + ANSWER_WITHIN).await? {
-            ResponseBody::Notices { notices, missed, next } => Ok(Answer { notices, missed, next }),
-            ResponseBody::Error(failure) => Err(ClientError::Refused(failure)),
-            other => Err(ClientError::unexpected(other)),
-        }
+async fn ask_for_notices(
+    servers: &Servers,
+    server: &Arc<Server>,
+    prefix: CompactString,
+    after: Option<Position>,
+) -> Result<Answer, ClientError> {
+    let question =
+        Local::Watch { prefix, after, limit: NOTICES, wait_ms: WAIT.as_millis() as u32, wants_service: true };
+    match servers.ask_local_within(server, &question, WAIT + ANSWER_WITHIN).await? {
+        ResponseBody::Notices { notices, missed, next } => Ok(Answer { notices, missed, next }),
+        ResponseBody::Error(failure) => Err(ClientError::Refused(failure)),
+        other => Err(ClientError::unexpected(other)),
     }
 }

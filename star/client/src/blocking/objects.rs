@@ -10,7 +10,7 @@ use star_core::{
 use star_objstore::OwnerProcess;
 use tokio::sync::oneshot;
 
-use super::runtime::Runtime;
+use super::Runtime;
 use crate::{CasOutcome, ClientError, ObjectReader, ObjectWriter};
 
 /// An async stream, and the thread that runs its tasks between calls: the transfers of chunks, and the renewals of its hold.

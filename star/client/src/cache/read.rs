@@ -5,7 +5,7 @@ use std::io;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use star_core::{
-    ErrorCode, Key, KeyRef,
+    ErrorCode, Key,
     message::{ObjectResponse, ReadPart},
     object::{ObjectInfo, Run},
     planted::is_planted,
@@ -18,7 +18,7 @@ use super::{
     download::{Claim, Download, POLL_INTERVAL, STALL_MIN, claim},
     entry::{CachedFile, Entry},
 };
-use crate::{ClientError, Object, ObjectReader, ObjectRef, StarClient, mapped::LocalRead, objects::replaced};
+use crate::{ClientError, Object, ObjectReader, ObjectRef, StarClient, objects::replaced};
 
 /// Objects up to this size come with their head, and are not cached.
 const SMALL_BYTES_MAX: u64 = 64 << 10;
@@ -79,65 +79,46 @@ impl From<io::Error> for Failure {
     }
 }
 
-impl StarClient {
-    /// Like [`Self::get_ref`], with another cache than that of the options. With a `label`, it caches objects of any size.
-    #[doc(hidden)]
-    pub async fn get_shared(
-        &self,
-        key: &str,
-        cache: Option<&Cache>,
-        label: Option<&ContentLabel>,
-    ) -> Result<Option<SharedObject>, ClientError> {
-        let uncached = |object| SharedObject { object, file: None };
-        if let Some(found) = self.try_get_ref(key) {
-            return Ok(found.map(uncached));
-        }
-        if let LocalRead::Ready(found) = self.pin_or_await_local(KeyRef::new(key)).await? {
-            return Ok(found.map(uncached));
-        }
-        let Some(cache) = cache else {
-            return Ok(self.get_copy_from_server(Key::new(key)).await?.map(|object| uncached(object.into())));
-        };
-        let found = Box::pin(self.get_through(cache, Key::new(key), label)).await?;
-        Ok(found.map(|(object, file)| SharedObject { object: object.into(), file }))
+/// One read of a whole object through a cache.
+pub(crate) struct CacheRead<'a> {
+    client: &'a StarClient,
+    cache: &'a Cache,
+    key: Key,
+    label: Option<&'a ContentLabel>,
+}
+
+impl<'a> CacheRead<'a> {
+    pub(crate) fn new(client: &'a StarClient, cache: &'a Cache, key: Key, label: Option<&'a ContentLabel>) -> Self {
+        Self { client, cache, key, label }
     }
 
     /// Returns an object, and the cached file that it maps, if any.
-    pub(crate) async fn get_through(
-        &self,
-        cache: &Cache,
-        key: Key,
-        label: Option<&ContentLabel>,
-    ) -> Result<Option<(Object, Option<CachedFile>)>, ClientError> {
-        match self.read_through(cache, &key, label).await {
+    pub(crate) async fn get(self) -> Result<Option<(Object, Option<CachedFile>)>, ClientError> {
+        match self.read_through().await {
             Ok(found) => Ok(found.map(|Found { info, bytes, file }| {
                 (Object { value: bytes.into(), version: info.version, encoding: info.encoding }, file)
             })),
             Err(failure) => {
-                tolerate(cache, failure)?;
-                Ok(self.get_copy_from_server(key).await?.map(|object| (object, None)))
+                tolerate(self.cache, failure)?;
+                Ok(self.client.get_copy_from_server(self.key).await?.map(|object| (object, None)))
             }
         }
     }
 
     /// Returns a reader of a whole object.
-    pub(crate) async fn reader_through(&self, cache: &Cache, key: Key) -> Result<Option<ObjectReader>, ClientError> {
-        match self.read_through(cache, &key, None).await {
-            Ok(found) => Ok(found.map(|found| ObjectReader::of_bytes(self, key, found.info, found.bytes))),
+    pub(crate) async fn reader(self) -> Result<Option<ObjectReader>, ClientError> {
+        match self.read_through().await {
+            Ok(found) => Ok(found.map(|found| ObjectReader::of_bytes(self.client, self.key, found.info, found.bytes))),
             Err(failure) => {
-                tolerate(cache, failure)?;
-                ObjectReader::open(self, key, (..).into(), None).await
+                tolerate(self.cache, failure)?;
+                ObjectReader::open(self.client, self.key, (..).into(), None).await
             }
         }
     }
 
-    async fn read_through(
-        &self,
-        cache: &Cache,
-        key: &Key,
-        label: Option<&ContentLabel>,
-    ) -> Result<Option<Found>, Failure> {
+    async fn read_through(&self) -> Result<Option<Found>, Failure> {
         static PLANTED_RESULTS: Mutex<Vec<(Key, Found)>> = Mutex::new(Vec::new());
+        let key = &self.key;
         let skips_server = is_planted("cache-skips-server");
         if skips_server && let Some((_, found)) = PLANTED_RESULTS.lock().iter().find(|(other, _)| other == key) {
             return Ok(Some(found.clone()));
@@ -145,7 +126,7 @@ impl StarClient {
         let mut attempts = 0;
         loop {
             attempts += 1;
-            match self.read_current(cache, key, label).await {
+            match self.read_current().await {
                 Err(Failure::Read(error)) if error.has_code(ErrorCode::Replaced) && attempts < DOWNLOAD_ATTEMPTS => {}
                 Ok(Some(found)) if skips_server => {
                     PLANTED_RESULTS.lock().push((key.clone(), found.clone()));
@@ -157,14 +138,10 @@ impl StarClient {
     }
 
     /// The read of the head is the linearization point. It also checks the key's rights.
-    async fn read_current(
-        &self,
-        cache: &Cache,
-        key: &Key,
-        label: Option<&ContentLabel>,
-    ) -> Result<Option<Found>, Failure> {
+    async fn read_current(&self) -> Result<Option<Found>, Failure> {
+        let Self { client, cache, ref key, label } = *self;
         let wanted_bytes = if label.is_some() { 0 } else { SMALL_BYTES_MAX };
-        let head = match self.read_object(key, ReadPart::BytesOrRuns((..wanted_bytes).into()), None).await? {
+        let head = match client.router().read_object(key, ReadPart::BytesOrRuns((..wanted_bytes).into()), None).await? {
             None => return Ok(None),
             Some((ObjectResponse::Bytes(info, _), bytes)) if label.is_none() && bytes.len() as u64 == info.size => {
                 return Ok(Some(Found { info, bytes, file: None }));
@@ -173,20 +150,21 @@ impl StarClient {
             Some((ObjectResponse::Runs(info, runs), _)) => Head { info, runs, first_bytes: Bytes::new() },
             Some((other, _)) => return Err(ClientError::unexpected(other).into()),
         };
-        let entry = self.identify(key, &head, label)?;
+        let entry = self.identify(&head)?;
         let file = match entry.open(&Directory::below(&cache.directory)) {
             Ok(Some(file)) => file,
             // The checks of a claim name the cause of an error better.
-            Ok(None) | Err(_) => self.fetch(cache, key, &head, entry).await?,
+            Ok(None) | Err(_) => self.fetch(&head, entry).await?,
         };
         Ok(Some(Found { info: head.info, bytes: Bytes::from_owner(file.clone()), file: Some(file) }))
     }
 
     /// Key and version are not enough, because versions restart after a loss and in a new cluster. Runs are not enough either, because a
     /// client may use an upload's id again.
-    fn identify(&self, key: &Key, head: &Head, label: Option<&ContentLabel>) -> io::Result<Entry> {
+    fn identify(&self, head: &Head) -> io::Result<Entry> {
+        let Self { client, ref key, label, .. } = *self;
         let ObjectInfo { version, size, modified_ms, .. } = head.info;
-        let directory = self.inner.servers.directory();
+        let directory = client.router().servers().directory();
         let cluster = directory.cluster.as_ref().map(|state| &state.cluster);
         // An object that something else has overwritten lacks the label.
         if let Some(ContentLabel { scope, attribute, value }) = label
@@ -203,24 +181,26 @@ impl StarClient {
     }
 
     /// Downloads the file, or waits for the process that does.
-    async fn fetch(&self, cache: &Cache, key: &Key, head: &Head, entry: Entry) -> Result<CachedFile, Failure> {
-        let stall = self.inner.options.give_up_after.max(STALL_MIN);
+    async fn fetch(&self, head: &Head, entry: Entry) -> Result<CachedFile, Failure> {
+        let Self { client, cache, .. } = *self;
+        let stall = client.router().options().give_up_after.max(STALL_MIN);
         loop {
             let cache = cache.clone();
             match blocking(move || claim(&cache, entry, stall)).await? {
                 Claim::Complete(file) => return Ok(file),
                 Claim::Busy => sleep(POLL_INTERVAL).await,
-                Claim::Granted(download) => return self.download(key, head, download).await,
+                Claim::Granted(download) => return self.download(head, download).await,
             }
         }
     }
 
-    async fn download(&self, key: &Key, head: &Head, mut download: Box<Download>) -> Result<CachedFile, Failure> {
+    async fn download(&self, head: &Head, mut download: Box<Download>) -> Result<CachedFile, Failure> {
+        let Self { client, ref key, .. } = *self;
         let mut reader = if head.runs.is_empty() {
-            let reader = ObjectReader::open(self, key.clone(), (..).into(), Some(head.info.version)).await?;
+            let reader = ObjectReader::open(client, key.clone(), (..).into(), Some(head.info.version)).await?;
             reader.filter(|reader| *reader.info() == head.info).ok_or_else(|| replaced(key))?
         } else {
-            ObjectReader::of_runs(self, key.clone(), head.info.clone(), head.runs.clone())
+            ObjectReader::of_runs(client, key.clone(), head.info.clone(), head.runs.clone())
         };
         while let Some(bytes) = reader.next_bytes().await? {
             download = blocking(move || download.write(&bytes).map(|()| download)).await?;

@@ -3,23 +3,13 @@
 use star_core::{KeyRef, hex::hex, ids::StarId};
 
 use super::hold::random_id;
-use crate::{ClientError, StarClient};
 
 /// The expected number of names that a search may try. That takes about half a second.
 const TRIES_MAX: u64 = 1 << 24;
 const DIGITS: &[u8; 16] = b"0123456789abcdef";
 
-impl StarClient {
-    /// Returns a random name, and for how many of the first `files` the key `PREFIX NAME/PATH` is in the star of the existing key.
-    ///
-    /// Each file is an existing key and a path. The name is `r` and 32 hexadecimal digits. This may compute for a second.
-    #[doc(hidden)]
-    pub fn colocating_name(&self, prefix: &str, files: &[(String, String)]) -> Result<(String, usize), ClientError> {
-        Ok(find_name(prefix, files, self.star_count()?))
-    }
-}
-
-fn find_name(prefix: &str, files: &[(String, String)], stars: u16) -> (String, usize) {
+/// Returns a random name, and for how many of the first `files` it gives the star of the existing key.
+pub(crate) fn find_name(prefix: &str, files: &[(String, String)], stars: u16) -> (String, usize) {
     let is_affordable = |count: &usize| u64::from(stars).checked_pow(*count as u32).is_some_and(|all| all <= TRIES_MAX);
     let count = (1..=files.len()).take_while(is_affordable).count();
     let wanted: Vec<(StarId, &str)> =

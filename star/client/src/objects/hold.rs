@@ -8,10 +8,10 @@ use std::{
     time::Duration,
 };
 
-use star_core::{Key, object::RunId, session::random_number};
+use star_core::{Key, RequestId, message::ObjectRequest, object::RunId, session::random_number};
 use tokio::{runtime::Handle, task::AbortHandle, time::sleep};
 
-use crate::{ClientError, StarClient};
+use crate::{ClientError, StarClient, router::Router};
 
 /// A third of the time for which the servers keep a hold.
 const RENEW_EVERY: Duration = Duration::from_secs(15);
@@ -20,8 +20,19 @@ const RENEW_EVERY: Duration = Duration::from_secs(15);
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// Returns a name that nothing else has.
-pub(super) fn random_id() -> RunId {
+pub(crate) fn random_id() -> RunId {
     RunId::from(u128::from(random_number()) << 64 | u128::from(random_number()))
+}
+
+/// Writes a hold, or ends it if it has no runs.
+pub(crate) async fn write_hold(
+    router: &Arc<Router>,
+    key: Key,
+    hold: RunId,
+    runs: Vec<RunId>,
+) -> Result<(), ClientError> {
+    let request = ObjectRequest::Hold { key, hold, runs, uses_reserve: false, request_id: RequestId::Unnamed };
+    router.call(request.into()).await.map(drop)
 }
 
 /// Calls `renew` after `delay`, and then regularly. It never returns.
@@ -61,7 +72,7 @@ struct State {
 impl State {
     async fn write(&self, runs: Vec<RunId>) -> Result<(), ClientError> {
         self.may_exist.store(!runs.is_empty(), Ordering::Relaxed);
-        self.client.write_hold(self.key.clone(), self.id, runs).await
+        write_hold(self.client.router(), self.key.clone(), self.id, runs).await
     }
 
     async fn release(&self) {

@@ -71,14 +71,14 @@ async fn read_value(
     version: Version,
     range: Range<usize>,
 ) -> Result<Bytes, ClientError> {
-    if let MappedRead::Answer(found) = client.inner.servers.describe_mapped((&key).into()) {
+    if let MappedRead::Answer(found) = client.router().servers().describe_mapped((&key).into()) {
         let found = found.filter(|found| found.info.version == version);
         return found
             .and_then(|found| found.data.as_ref().get(range).map(Bytes::copy_from_slice))
             .ok_or_else(|| replaced(&key));
     }
     let part = ReadPart::BytesOrRuns((range.start as u64..range.end as u64).into());
-    match client.read_object(&key, part, Some(version)).await? {
+    match client.router().read_object(&key, part, Some(version)).await? {
         Some((ObjectResponse::Bytes(info, _), bytes)) if info.version == version && bytes.len() == range.len() => {
             Ok(detached(bytes))
         }
@@ -98,7 +98,7 @@ async fn read_chunk(
     }
     let range = (part.range.start as u64..part.range.end as u64).into();
     let request = ObjectRequest::ReadChunk { key: key.clone(), run: part.run, index: part.index, range };
-    let response = client.call(request.into()).await?;
+    let response = client.router().call(request.into()).await?;
     match response.body {
         ResponseBody::Object(_) if response.value.len() == part.range.len() => Ok(detached(response.value)),
         ResponseBody::NotFound if client.stat(key.as_str()).await?.is_some_and(|info| info.version == version) => {
@@ -111,8 +111,8 @@ async fn read_chunk(
 }
 
 fn read_mapped_chunk(client: &StarClient, key: &Key, part: &ChunkRange, is_in_place: bool) -> Option<Bytes> {
-    let servers = &client.inner.servers;
-    let stars = client.star_count().ok()?;
+    let servers = client.router().servers();
+    let stars = client.router().servers().star_count().ok()?;
     let chunk_key = part.run.chunk_key(part.index, key.star(stars), stars);
     if is_in_place && let MappedRead::Answer(Some(chunk)) = servers.describe_mapped(KeyRef::from(&chunk_key)) {
         let bytes = Bytes::from_owner(chunk.data);

@@ -26,7 +26,10 @@ use tokio::{
 };
 
 use super::{hold::Hold, pieces::Piece, window::Window};
-use crate::{ClientError, StarClient, mapped::MappedRead};
+use crate::{ClientError, Object, StarClient, mapped::MappedRead};
+
+/// How often a read of a whole object starts again because the object was replaced meanwhile.
+const READ_ATTEMPTS: usize = 8;
 
 /// The most pieces that are requested at a time.
 const PIECES_IN_FLIGHT: usize = 2;
@@ -73,27 +76,42 @@ pub struct ObjectReader {
 }
 
 impl ObjectReader {
+    /// Reads an object that does not fit into one response.
+    pub(crate) async fn read_whole(client: &StarClient, key: &Key) -> Result<Option<Object>, ClientError> {
+        let mut attempts = 0;
+        loop {
+            attempts += 1;
+            let Some(reader) = Self::open(client, key.clone(), (..).into(), None).await? else { return Ok(None) };
+            let ObjectInfo { version, encoding, .. } = *reader.info();
+            match reader.read_all().await {
+                Err(error) if error.has_code(ErrorCode::Replaced) && attempts < READ_ATTEMPTS => {}
+                value => return Ok(Some(Object { value: value?.into(), version, encoding })),
+            }
+        }
+    }
+
     pub(crate) async fn open(
         client: &StarClient,
         key: Key,
         range: ByteRange,
         if_version: Option<Version>,
     ) -> Result<Option<Self>, ClientError> {
-        let (info, runs, buffered) = match client.read_object(&key, ReadPart::BytesOrRuns(range), if_version).await? {
-            Some((ObjectResponse::Bytes(info, _), bytes)) => (info, Vec::new(), bytes),
-            Some((ObjectResponse::Runs(info, runs), _)) => (info, runs, Bytes::new()),
-            Some((other, _)) => return Err(ClientError::unexpected(other)),
-            None => return Ok(None),
-        };
+        let (info, runs, buffered) =
+            match client.router().read_object(&key, ReadPart::BytesOrRuns(range), if_version).await? {
+                Some((ObjectResponse::Bytes(info, _), bytes)) => (info, Vec::new(), bytes),
+                Some((ObjectResponse::Runs(info, runs), _)) => (info, runs, Bytes::new()),
+                Some((other, _)) => return Err(ClientError::unexpected(other)),
+                None => return Ok(None),
+            };
         Ok(Some(Self::new(client, key, range, (info, runs, buffered))))
     }
 
-    pub(super) async fn open_in_place(
+    pub(crate) async fn open_in_place(
         client: &StarClient,
         key: Key,
         range: ByteRange,
     ) -> Result<Option<Self>, ClientError> {
-        let servers = &client.inner.servers;
+        let servers = client.router().servers();
         let has_journals = || servers.directory().cluster.as_ref().is_some_and(ClusterState::relies_on_journals);
         match servers.describe_mapped((&key).into()) {
             MappedRead::Answer(None) => return Ok(None),
@@ -313,7 +331,7 @@ impl ObjectReader {
             };
             let client = self.client.clone();
             let read = Box::pin(read);
-            self.in_flight.push_back((piece, tokio::spawn(async move { client.inner.pacer.run(read).await })));
+            self.in_flight.push_back((piece, tokio::spawn(async move { client.router().pacer().run(read).await })));
             return self.unrequested.push_front(rest);
         }
     }

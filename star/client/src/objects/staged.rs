@@ -1,10 +1,12 @@
 //! [`Staged`]: the bytes of a future object, from a stream or from existing objects.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use star_core::{
     ErrorCode, Key, Version,
     message::{ChunkId, Condition, ObjectRequest, ObjectResponse, ReadPart, WriteOptions},
-    object::{Run, salted},
+    object::Run,
 };
 
 use super::{
@@ -12,7 +14,7 @@ use super::{
     hold::{Hold, random_id},
     replaced,
 };
-use crate::{CasOutcome, ClientError, StarClient};
+use crate::{CasOutcome, ClientError, StarClient, room::put_chunk_in_place, router::Router};
 
 /// From this size on, a second write costs less than the copies and the encryption on a socket.
 const IN_PLACE_BYTES_MIN: usize = 512 << 10;
@@ -39,14 +41,48 @@ impl Staged {
 
     /// Stages at most one chunk. On a server's machine, a long one goes through shared memory.
     pub(super) async fn of_value(client: StarClient, key: Key, value: Bytes) -> Self {
-        let is_local =
-            value.len() >= IN_PLACE_BYTES_MIN && client.inner.servers.of_this_machine(Some((&key).into())).is_some();
+        let is_local = value.len() >= IN_PLACE_BYTES_MIN
+            && client.router().servers().of_this_machine(Some((&key).into())).is_some();
         let runs = if is_local {
-            Box::pin(client.put_run_in_place(key, &value)).await.into_iter().collect()
+            Box::pin(put_run_in_place(client.router(), key, &value)).await.into_iter().collect()
         } else {
             Vec::new()
         };
         Self::new(client, value, runs, None)
+    }
+
+    /// Stages the bytes of `sources`, and shares the chunks of as many leading ones as possible.
+    pub(crate) async fn concatenate(
+        client: &StarClient,
+        key: &str,
+        mut sources: &[(String, Version)],
+    ) -> Result<Self, ClientError> {
+        let stars = client.router().servers().star_count()?;
+        let mut shared = Vec::new();
+        while let [(source, version), rest @ ..] = sources {
+            let source = Key::new(source.as_str());
+            if source.star(stars) != Key::new(key).star(stars) {
+                break;
+            }
+            match client.router().read_object(&source, ReadPart::BytesOrRuns((0..0).into()), Some(*version)).await? {
+                Some((ObjectResponse::Runs(info, runs), _))
+                    if rest.is_empty() || info.size.is_multiple_of(PAGE_BYTES_MAX as u64) =>
+                {
+                    shared.extend(runs);
+                }
+                Some(_) => break,
+                None => return Err(replaced(&source)),
+            }
+            sources = rest;
+        }
+        let mut writer = client.writer(key, WriteOptions::default());
+        for (source, version) in sources {
+            let mut reader = client.reader_of_version(source, *version, ..).await?;
+            while let Some(bytes) = reader.next_bytes().await? {
+                writer.append_shared(bytes).await?;
+            }
+        }
+        writer.stage_after(shared).await
     }
 
     /// Like dropping this, but waits until the servers know that.
@@ -71,7 +107,12 @@ impl Staged {
             return Ok(());
         }
         let request = ObjectRequest::CheckSpace { key: Key::new(key), value_bytes: self.value.len() as u32 };
-        self.client.inner.no_space_in_reserve.run(|| self.client.call(request.clone().into())).await.map(drop)
+        self.client
+            .router()
+            .no_space_in_reserve()
+            .run(|| self.client.router().call(request.clone().into()))
+            .await
+            .map(drop)
     }
 
     /// Makes the bytes the object of `key` if `condition` holds.
@@ -96,61 +137,12 @@ impl Staged {
     }
 }
 
-impl StarClient {
-    /// Returns `name` with a dot and a number that put it into the star (shard) of `key`. The two objects can then share chunks.
-    pub fn colocated_key(&self, name: String, key: &str) -> Result<String, ClientError> {
-        let stars = self.star_count()?;
-        Ok(salted(name, Key::new(key).star(stars), stars).as_str().to_owned())
-    }
-
-    /// Stages the bytes of `sources`, one after the other, for `key`.
-    ///
-    /// Leading sources in the star of `key` share their chunks, as long as the result can be read in place. The rest is copied.
-    ///
-    /// # Errors
-    ///
-    /// `REPLACED` if a source no longer has the given version. If one is deleted later, the commit may fail with `INCOMPLETE`.
-    pub async fn concatenate(&self, key: &str, mut sources: &[(String, Version)]) -> Result<Staged, ClientError> {
-        let stars = self.star_count()?;
-        let mut shared = Vec::new();
-        while let [(source, version), rest @ ..] = sources {
-            let source = Key::new(source.as_str());
-            if source.star(stars) != Key::new(key).star(stars) {
-                break;
-            }
-            match self.read_object(&source, ReadPart::BytesOrRuns((0..0).into()), Some(*version)).await? {
-                Some((ObjectResponse::Runs(info, runs), _))
-                    if rest.is_empty() || info.size.is_multiple_of(PAGE_BYTES_MAX as u64) =>
-                {
-                    shared.extend(runs);
-                }
-                Some(_) => break,
-                None => return Err(replaced(&source)),
-            }
-            sources = rest;
-        }
-        let mut writer = self.writer(key, WriteOptions::default());
-        for (source, version) in sources {
-            let mut reader = self.reader_of_version(source, *version, ..).await?;
-            while let Some(bytes) = reader.next_bytes().await? {
-                writer.append_shared(bytes).await?;
-            }
-        }
-        writer.stage_after(shared).await
-    }
-
-    /// Writes a value's whole pages as one chunk through shared memory, and the rest as another over TCP.
-    async fn put_run_in_place(&self, key: Key, value: &Bytes) -> Option<Run> {
-        let whole = value.len() - value.len() % PAGE_BYTES_MAX;
-        let run = Run::new(random_id(), value.len() as u64, whole as u32);
-        let [first, second] = [0, 1].map(|index| ChunkId::new(key.clone(), run.id, index));
-        let rest = async { whole == value.len() || self.call(second.put(value.slice(whole..))).await.is_ok() };
-        let (pages, has_rest) = tokio::join!(self.put_chunk_in_place(&first, &value[..whole]), rest);
-        pages.filter(|()| has_rest).map(|()| run)
-    }
-
-    pub(super) fn star_count(&self) -> Result<u16, ClientError> {
-        let stars = u16::try_from(self.inner.servers.directory().stars().count()).ok().filter(|stars| *stars > 0);
-        stars.ok_or_else(|| ClientError::refused(ErrorCode::NotServing, "the cluster has no view yet"))
-    }
+/// Writes a value's whole pages as one chunk through shared memory, and the rest as another over TCP.
+async fn put_run_in_place(router: &Arc<Router>, key: Key, value: &Bytes) -> Option<Run> {
+    let whole = value.len() - value.len() % PAGE_BYTES_MAX;
+    let run = Run::new(random_id(), value.len() as u64, whole as u32);
+    let [first, second] = [0, 1].map(|index| ChunkId::new(key.clone(), run.id, index));
+    let rest = async { whole == value.len() || router.call(second.put(value.slice(whole..))).await.is_ok() };
+    let (pages, has_rest) = tokio::join!(put_chunk_in_place(router, &first, &value[..whole]), rest);
+    pages.filter(|()| has_rest).map(|()| run)
 }

@@ -14,13 +14,13 @@ use star_core::{
 use tokio::task::JoinSet;
 
 use super::hold::{Hold, random_id};
-use crate::{CasOutcome, ClientError, StarClient, outcome};
+use crate::{CasOutcome, ClientError, StarClient, outcome, room::put_chunk_in_place};
 
 /// The number of chunks in flight. It bounds the memory of the client, and the queues in front of other clients' writes.
 const CHUNKS_IN_FLIGHT: usize = 3;
 
 #[derive(Debug)]
-pub(super) struct Upload {
+pub(crate) struct Upload {
     client: StarClient,
     key: Key,
     /// What has been sent so far.
@@ -32,9 +32,25 @@ pub(super) struct Upload {
 }
 
 impl Upload {
+    /// Writes a value in chunks.
+    pub(crate) async fn put(
+        client: &StarClient,
+        key: &Key,
+        value: &Bytes,
+        options: WriteOptions,
+        condition: Condition,
+    ) -> Result<CasOutcome, ClientError> {
+        let mut upload = Self::begin(client.clone(), key.clone(), client.chunk_bytes()).await?;
+        let mut rest = value.clone();
+        while !rest.is_empty() && upload.ready().await.is_ok() {
+            upload.send(rest.split_to(upload.chunk_bytes().min(rest.len())));
+        }
+        upload.commit(options, condition).await
+    }
+
     pub(super) async fn begin(client: StarClient, key: Key, chunk_bytes: usize) -> Result<Self, ClientError> {
         let run = Run::new(random_id(), 0, chunk_bytes as u32);
-        let hold = client.inner.no_space.run(|| Hold::take(client.clone(), key.clone(), vec![run.id])).await?;
+        let hold = client.router().no_space().run(|| Hold::take(client.clone(), key.clone(), vec![run.id])).await?;
         Ok(Self { client, key, run, in_flight: JoinSet::new(), hold, failure: None })
     }
 
@@ -72,12 +88,12 @@ impl Upload {
         let client = self.client.clone();
         let is_full = chunk.len() == self.chunk_bytes();
         self.in_flight.spawn(async move {
-            if is_full && client.put_chunk_in_place(&id, &chunk).await.is_some() {
+            if is_full && put_chunk_in_place(client.router(), &id, &chunk).await.is_some() {
                 return Ok(());
             }
             let request = id.put(chunk);
             // A conflict means that an earlier attempt has stored the chunk.
-            outcome(client.inner.no_space.run(|| client.call(request.clone())).await?.body).map(drop)
+            outcome(client.router().no_space().run(|| client.router().call(request.clone())).await?.body).map(drop)
         });
     }
 

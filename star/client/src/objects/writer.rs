@@ -44,7 +44,7 @@ enum State {
 }
 
 impl ObjectWriter {
-    pub(super) fn new(client: StarClient, key: Key, options: WriteOptions) -> Self {
+    pub(crate) fn new(client: StarClient, key: Key, options: WriteOptions) -> Self {
         Self { chunk_bytes: client.chunk_bytes(), client, key, options, buffer: Vec::new(), state: State::Small }
     }
 
