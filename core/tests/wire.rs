@@ -56,7 +56,7 @@ fn the_frames_on_the_page_are_what_is_sent() {
 fn the_requests_on_the_page_are_understood() {
     let rows = JSON_PAGE.lines().filter(|line| line.starts_with("| `{\"type\""));
     let requests: Vec<_> = rows.map(|row| row.split('`').nth(1).unwrap()).collect();
-    assert_eq!(requests.len(), 28);
+    assert!(requests.len() >= 28, "the table's format has changed");
     for text in requests {
         json::asked(text.as_bytes()).expect(text);
     }

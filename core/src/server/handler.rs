@@ -12,7 +12,6 @@ use super::{
     inbox::{Inbox, Received},
     io::JSON_REQUEST,
     links::ACCEPTED_TICKET,
-    metrics::Operation,
     offload::{OffloadState, OffloadedConnection, ReadStreak},
     pipeline::{GROUP_BYTES_MAX, WriteGroup},
     supervisor::assert_invariants,
@@ -23,7 +22,7 @@ use crate::{
     gateways,
     key::Key,
     message::{
-        Asked, Fault, Local, ObjectRequest, Request, RequestBody, ResponseBody, Wire, decode_set,
+        Asked, Fault, Local, ObjectRequest, Operation, Request, RequestBody, ResponseBody, Wire, decode_set,
         frame::{self, Decoder, Frame, FrameError, FrameKind, NextRead},
         from_postcard, json, to_postcard,
     },

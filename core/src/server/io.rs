@@ -25,7 +25,7 @@ use super::{
     connection::{AUTHENTICATE_WITHIN, Connection, ConnectionId, Visitor},
     inbox::{Fill, SharedBuffer},
     links::{ACCEPTED_TICKET, Link, OUT_OF_BAND_TICKET},
-    metrics::{Operation, Recorder},
+    metrics::Recorder,
     offload::OffloadShared,
     unread::{STALLED_S, Unread},
 };
@@ -35,7 +35,7 @@ use crate::{
     ids::ServerId,
     memory::{LargeResponse, MemoryUsage},
     message::{
-        Request, ResponseBody, Wire,
+        Operation, Request, ResponseBody, Wire,
         frame::{self, FrameKind},
         json::{self, Piece},
     },

@@ -1,10 +1,10 @@
 //! What a server does for those who ask about its own store, beside its protocol and without the protocol's knowledge.
 
-use super::{State, metrics::Operation, supervisor::assert_invariants};
+use super::{State, supervisor::assert_invariants};
 use crate::{
     admission::refuse_range,
     error::ErrorCode,
-    message::{Local, Request, ResponseBody},
+    message::{Local, Operation, Request, ResponseBody},
     protocol::{Effects, Input, Protocol, Token},
     time::Time,
 };

@@ -2,6 +2,7 @@
 
 mod local;
 mod object;
+mod operation;
 mod request;
 mod response;
 
@@ -12,6 +13,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 pub use self::{
     local::{Capacity, ChunkId, Local, Notice, Position, RoomPlace, SERVICE_LIST},
     object::{ObjectRequest, ObjectResponse, ReadPart, WriteOptions},
+    operation::Operation,
     request::{Condition, ListRequest, Request, RequestBody, SetEntry, decode_set},
     response::{ManyEntry, Response, ResponseBody},
 };

@@ -7,7 +7,7 @@ use std::{
 
 use star_core::{
     Clock, Time,
-    message::{ObjectRequest, RequestBody},
+    message::{Operation, RequestBody},
 };
 
 use crate::{throttle::Throttle, write_route::WriteLatency};
@@ -98,9 +98,7 @@ impl Pace {
 /// Whether it reads keys, which any server that serves their stars can do at once.
 pub(super) fn is_read(body: &RequestBody) -> bool {
     match body {
-        RequestBody::Object(request) => {
-            matches!(**request, ObjectRequest::Read { .. } | ObjectRequest::ReadChunk { .. })
-        }
+        RequestBody::Object(request) => Operation::READS.contains(&request.operation()),
         body => matches!(body, RequestBody::Get { .. } | RequestBody::GetMany { .. }),
     }
 }

@@ -3,7 +3,7 @@
 use compact_str::CompactString;
 use serde::{Deserialize, Serialize};
 
-use super::{Condition, Request, RequestBody, ResponseBody};
+use super::{Condition, Operation, Request, RequestBody, ResponseBody};
 use crate::{
     bounded,
     ids::{RequestId, StarId, Version},
@@ -207,6 +207,19 @@ impl ObjectRequest {
             | Self::Read { key, .. }
             | Self::ReadChunk { key, .. } => Some(key),
             Self::DeletePrefix { .. } | Self::Time | Self::TestWrite { .. } | Self::Scrub { .. } => None,
+        }
+    }
+
+    /// Returns the class of the request. Clients expect a quick response to a read, and the metrics count by it.
+    pub fn operation(&self) -> Operation {
+        match self {
+            Self::Put { .. } => Operation::Set,
+            Self::PutChunk { .. } => Operation::SetChunk,
+            Self::Hold { .. } | Self::CheckSpace { .. } | Self::SetGuard { .. } => Operation::Other,
+            Self::Time | Self::TestWrite { .. } | Self::Scrub { .. } => Operation::Status,
+            Self::Read { .. } => Operation::Get,
+            Self::ReadChunk { .. } => Operation::GetChunk,
+            Self::DeletePrefix { .. } | Self::DeleteByRules { .. } => Operation::Delete,
         }
     }
 
