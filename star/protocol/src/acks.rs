@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeMap, mem, time::Duration};
 
-use star_core::{
+use star_types::{
     ids::{Seq, ServerId},
     time::Time,
 };

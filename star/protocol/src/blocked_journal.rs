@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use star_core::{
+use star_types::{
     error::ErrorCode,
     ids::{RequestId, ServerId},
     message::ResponseBody,

@@ -3,7 +3,7 @@
 use std::hash::BuildHasher;
 
 use rustc_hash::FxBuildHasher;
-use star_core::ids::ServerId;
+use star_types::ids::ServerId;
 
 /// How many chains a write may choose from, to find one without a slow link.
 pub(crate) const CHAINS: u8 = 16;

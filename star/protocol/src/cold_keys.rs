@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use star_core::{
+use star_types::{
     collections::Set,
     error::ErrorCode,
     ids::StarId,

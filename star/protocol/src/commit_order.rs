@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 
-use star_core::{
+use star_types::{
     ids::{Seq, StarId},
     protocol::Position,
     time::Time,

@@ -7,7 +7,7 @@ mod tests;
 
 use std::{collections::BTreeMap, time::Duration};
 
-use star_core::{
+use star_types::{
     ClusterState,
     ids::{Seq, ServerId},
     time::Time,

@@ -2,7 +2,7 @@
 
 use std::{net::SocketAddr, time::Duration};
 
-use star_core::{
+use star_types::{
     ids::{Incarnation, ServerId},
     planted,
 };

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use star_core::{
+use star_types::{
     ClusterState, View,
     admission::refuse_overload,
     ids::{Seq, ServerId, StarId},

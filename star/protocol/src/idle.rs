@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use star_core::{
+use star_types::{
     protocol::{IDLE_TICK, Input},
     store::Store,
     time::Time,

@@ -9,7 +9,7 @@
 
 use std::fmt;
 
-use star_core::{
+use star_types::{
     ids::{Epoch, Seq, ServerId, StarId},
     replication::dirty_keys::DirtyKeys,
     store::Store,

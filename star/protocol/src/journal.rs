@@ -9,7 +9,7 @@
 
 use std::{collections::BTreeMap, fmt, time::Duration};
 
-use star_core::{
+use star_types::{
     ClusterState,
     ids::{Incarnation, ServerId, StarId, Version},
     key::Key,

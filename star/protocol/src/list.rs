@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use star_core::{error::ErrorCode, ids::ServerId, message::ResponseBody, replication::lists::List, store::Store};
+use star_types::{error::ErrorCode, ids::ServerId, message::ResponseBody, replication::lists::List, store::Store};
 
 use crate::{
     config::NodeConfig,

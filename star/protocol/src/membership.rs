@@ -3,7 +3,7 @@
 use std::ops::Deref;
 
 use bytes::Bytes;
-use star_core::{
+use star_types::{
     Failure, FailureKind, View,
     admission::no_lease,
     error::ErrorCode,

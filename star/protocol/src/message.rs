@@ -5,10 +5,10 @@
 
 use compact_str::CompactString;
 use serde::{Deserialize, Serialize};
-pub use star_core::ids::WriteId;
-pub use star_core::replication::catch_up::Since;
-pub use star_core::replication::requests::Operation;
-use star_core::{
+pub use star_types::ids::WriteId;
+pub use star_types::replication::catch_up::Since;
+pub use star_types::replication::requests::Operation;
+use star_types::{
     bounded,
     ids::{ClientId, Epoch, Incarnation, RequestId, Seq, ServerId, Version},
     key::Key,
@@ -24,7 +24,7 @@ pub use crate::{moved::CopyState, probes::ProbeReply, scrub::Digests};
 /// The most elements that are decoded of a list. Senders stop at about `part_entries`, and at 4,096 commits.
 pub(crate) const LIST_MAX: usize = 1 << 14;
 /// The limit of a list with an element for each write in flight. So many real elements, of 8 bytes or more, fit no frame's header.
-const WRITES_MAX: usize = star_core::message::frame::HEADER_BYTES_MAX / 8;
+const WRITES_MAX: usize = star_types::message::HEADER_BYTES_MAX / 8;
 
 /// A message between servers. Its tail has bytes of values for `Write`, `Piece` and `Changes`, and all of `Batch` and `Lap`.
 pub type Message = PeerMessage<Body>;
@@ -354,7 +354,7 @@ impl WriteHead {
 /// Encodes a time as a number.
 mod milliseconds {
     use serde::{Deserialize, Deserializer, Serializer};
-    use star_core::store::Modified;
+    use star_types::store::Modified;
 
     #[allow(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
     pub(super) fn serialize<S: Serializer>(time: &Modified, serializer: S) -> Result<S::Ok, S::Error> {
@@ -487,7 +487,7 @@ pub enum Content {
     Damaged {
         /// The length of the value.
         value_bytes: u32,
-        /// See [`star_core::store::Object::digest`].
+        /// See [`star_types::store::Object::digest`].
         digest: u64,
         /// The length of the trailer; 0 for a plain value.
         trailer_bytes: u32,
@@ -511,7 +511,7 @@ pub struct Kept {
     pub key_hash: u64,
     /// The object's version.
     pub version: Version,
-    /// See [`star_core::store::Object::digest`].
+    /// See [`star_types::store::Object::digest`].
     pub digest: u64,
     /// The time of a plain value.
     #[serde(with = "milliseconds")]

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use star_core::{ClusterState, View, error::ErrorCode, message::ResponseBody, time::Time};
+use star_types::{ClusterState, View, error::ErrorCode, message::ResponseBody, time::Time};
 
 /// How long writes wait for the copies. A server that restarts or is readmitted normally joins within this time.
 const WAIT: Duration = Duration::from_secs(3);

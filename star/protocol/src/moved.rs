@@ -9,7 +9,7 @@ mod progress;
 
 use std::time::Duration;
 
-use star_core::{
+use star_types::{
     ids::ServerId,
     storage::MovedStar,
     store::{Store, prelude::*},

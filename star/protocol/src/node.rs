@@ -8,7 +8,7 @@ use std::{
 
 use bytes::Bytes;
 use compact_str::CompactString;
-use star_core::{
+use star_types::{
     ClusterState, View,
     collections::Set,
     damage::CopyReport,
@@ -769,7 +769,7 @@ impl<S: Store> StarNode<S> {
         let (mut counters, readers) = (self.shared.counters, self.store.readers_usage());
         counters.reads_clean += readers.map_or(0, |readers| readers.reads);
         ServerStatus {
-            version: star_core::VERSION.to_owned(),
+            version: star_types::VERSION.to_owned(),
             name: self.config.name.clone(),
             id: self.config.me,
             incarnation: self.config.incarnation,

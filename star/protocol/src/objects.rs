@@ -9,7 +9,7 @@ mod stamped;
 mod wall_clock;
 mod write_time;
 
-use star_core::{
+use star_types::{
     object::Trailer,
     replication::requests::Operation,
     store::{Store, StoredEncoding},

@@ -1,6 +1,6 @@
 //! The uncommitted end of a shard's order at one server.
 
-use star_core::{ids::Seq, replication::log::Log};
+use star_types::{ids::Seq, replication::log::Log};
 
 use crate::message::Stamp;
 

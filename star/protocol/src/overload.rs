@@ -2,7 +2,7 @@
 
 use std::{mem, time::Duration};
 
-use star_core::{error::ErrorCode, message::ResponseBody, time::Time};
+use star_types::{error::ErrorCode, message::ResponseBody, time::Time};
 
 const WINDOW: Duration = Duration::from_secs(3);
 

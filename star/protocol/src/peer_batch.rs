@@ -10,7 +10,7 @@
 use std::{iter, mem};
 
 use bytes::Bytes;
-use star_core::{
+use star_types::{
     ids::{Epoch, Seq, ServerId, StarId},
     protocol::{Effects, Load},
 };

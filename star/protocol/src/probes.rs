@@ -16,7 +16,7 @@ use std::{
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use star_core::{
+use star_types::{
     ClusterState,
     ids::{Epoch, Incarnation, ServerId},
     protocol::{Effects, TICK_MS},

@@ -1,7 +1,7 @@
 //! Moves a write's value: into the store of its origin, and from there to other members, directly, along a chain or around slow links.
 
 use bytes::Bytes;
-use star_core::{
+use star_types::{
     error::ErrorCode,
     ids::ServerId,
     key::Key,

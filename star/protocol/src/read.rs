@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, mem};
 
-use star_core::{
+use star_types::{
     collections::Set,
     error::ErrorCode,
     ids::{Epoch, Seq, ServerId, StarId, Version},

@@ -9,7 +9,7 @@
 //!  then   key | value | with `OPTIONS`: the request id and the condition, in postcard
 //! ```
 
-use star_core::{
+use star_types::{
     ids::{ClientId, RequestId, Seq, ServerId, Version},
     key::KeyRef,
     message::{Condition, to_postcard},
@@ -173,7 +173,7 @@ pub(crate) fn field<const N: usize>(fixed: &[u8], at: usize) -> [u8; N] {
 
 #[cfg(test)]
 mod tests {
-    use star_core::Key;
+    use star_types::Key;
 
     use super::*;
 

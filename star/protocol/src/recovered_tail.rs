@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use star_core::{
+use star_types::{
     ids::{Seq, Version},
     key::Key,
 };

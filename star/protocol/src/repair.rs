@@ -10,7 +10,7 @@ mod snapshots;
 mod values;
 
 use bytes::Bytes;
-use star_core::{
+use star_types::{
     ids::{Epoch, Seq, ServerId},
     store::Store,
     view::{Claim, LogEnd, RecoveryGoal},

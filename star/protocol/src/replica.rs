@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use star_core::{
+use star_types::{
     ClusterState, View,
     collections::Set,
     error::ErrorCode,
@@ -823,7 +823,7 @@ impl Replica {
         self.advance(cx);
     }
 
-    /// Answers [`star_core::message::ObjectRequest::CheckSpace`] from this server's store. The other members are assumed to be alike.
+    /// Answers [`star_types::message::ObjectRequest::CheckSpace`] from this server's store. The other members are assumed to be alike.
     pub(crate) fn check_space(&self, cx: &Context<'_, impl Io>, value_bytes: u32) -> ResponseBody {
         self.view.refuse_service(cx).unwrap_or_else(|| {
             if cx.store.can_spare(value_bytes as usize) {
@@ -1523,7 +1523,7 @@ impl Replica {
     }
 
     /// The last change under way to a key that begins with `prefix`, if there is any; the list waits for it.
-    pub(crate) fn last_change_under(&self, prefix: &str) -> Option<star_core::Seq> {
+    pub(crate) fn last_change_under(&self, prefix: &str) -> Option<star_types::Seq> {
         self.dirty.iter().filter(|(key, _)| key.as_str().starts_with(prefix)).map(|(_, dirty)| dirty.last).max()
     }
 

@@ -5,9 +5,9 @@
 //! has observed. Its safety argument depends on when they are written: the epoch and `ready` before an ack of them is sent, `committed`
 //! after the committed writes are published and before a client gets a reply. Acks and replies are sent at the end of a turn, after
 //! [`RecordedProgress::update`]. Only a direct reader of the mapped store can see a write earlier. So the epoch is recorded when it is
-//! installed, and each write right before it is applied ([`star_core::store::Journal::note_applying`]).
+//! installed, and each write right before it is applied ([`star_types::store::Journal::note_applying`]).
 
-use star_core::{
+use star_types::{
     ClusterState, View,
     ids::{Epoch, Seq, ServerId, StarId, Version},
     note::Note,

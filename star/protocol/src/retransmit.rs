@@ -1,6 +1,6 @@
 //! The timeouts of retransmission, and the questions that clear late copies of writes out of the buffer.
 
-use star_core::{
+use star_types::{
     ids::{Seq, ServerId},
     replication::retransmit::retransmit_timeout,
     time::Time,

@@ -11,7 +11,7 @@ use std::{
     ops::RangeInclusive,
 };
 
-use star_core::{
+use star_types::{
     ClusterState, ServerRecord, View,
     ids::{Epoch, Seq, ServerId, StarId, Version},
     key::Key,

@@ -13,7 +13,7 @@ use std::{
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use star_core::{
+use star_types::{
     bounded,
     ids::{Epoch, Seq, ServerId, StarId, Version},
     key::Key,

@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use star_core::{ids::ServerId, time::Time};
+use star_types::{ids::ServerId, time::Time};
 
 use super::config::LinkWatch;
 

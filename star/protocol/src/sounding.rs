@@ -6,7 +6,7 @@
 //! receiver's own, and tells slow links from slow servers: a server that is slow is late with both words, as sender and as
 //! receiver.
 
-use star_core::{
+use star_types::{
     ids::{Incarnation, ServerId},
     protocol::Effects,
     time::Time,

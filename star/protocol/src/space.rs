@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use star_core::{
+use star_types::{
     error::ErrorCode,
     ids::{Seq, ServerId, StarId},
     key::Key,

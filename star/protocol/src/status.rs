@@ -1,7 +1,7 @@
 //! Describes a server's replicas, for its status and for the control plane.
 
-pub use star_core::status::{Counters, PlaneStatus};
-use star_core::{damage::CopyReport, ids::ServerId, status::StarStatus, store::Store, time::Time};
+pub use star_types::status::{Counters, PlaneStatus};
+use star_types::{damage::CopyReport, ids::ServerId, status::StarStatus, store::Store, time::Time};
 
 use super::{cold_keys::index_damaged_since, commit_progress::oldest_write_age, replica::Replica};
 

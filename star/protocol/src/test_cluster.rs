@@ -3,7 +3,7 @@
 use std::{collections::VecDeque, time::Duration};
 
 use bytes::Bytes;
-use star_core::{
+use star_types::{
     ClusterState, View,
     error::ErrorCode,
     ids::{Epoch, Incarnation, RequestId, ServerId, StarId},

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use star_core::{
+use star_types::{
     collections::Map,
     error::ErrorCode,
     ids::{Epoch, Seq, ServerId, WriteId},
@@ -331,7 +331,7 @@ impl UncommittedWrites {
 
 #[cfg(test)]
 mod tests {
-    use star_core::{Key, RequestId, message::Condition};
+    use star_types::{Key, RequestId, message::Condition};
 
     use super::*;
     use crate::message::{Operation, PassOn};
@@ -345,7 +345,7 @@ mod tests {
             condition: Condition::Always,
             value_bytes: 0,
             behind: 0,
-            modified: star_core::store::Modified::NONE,
+            modified: star_types::store::Modified::NONE,
             uses_reserve: false,
             pass_on: PassOn::No,
         };

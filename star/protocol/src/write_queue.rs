@@ -8,7 +8,7 @@ mod tests;
 
 use std::{collections::VecDeque, time::Duration};
 
-use star_core::{
+use star_types::{
     error::ErrorCode,
     message::ResponseBody,
     replication::requests::{Asker, NewWrite, charged_bytes},
@@ -45,7 +45,7 @@ pub(crate) struct WriteQueue {
     writes: VecDeque<QueuedWrite>,
     /// The sum of their charged bytes.
     bytes: u64,
-    /// Replaces [`star_core::store::Space::placed_values_max`] in unit tests, whose store has no such limit.
+    /// Replaces [`star_types::store::Space::placed_values_max`] in unit tests, whose store has no such limit.
     placed_values_max: Option<u64>,
 }
 

@@ -1,6 +1,6 @@
 //! Applies the objects of a catch-up part to the store. A replay of the journal runs the same code.
 
-use star_core::{
+use star_types::{
     ids::{Seq, StarId, Version},
     key::Key,
     replication::catch_up::{Since, store_object},

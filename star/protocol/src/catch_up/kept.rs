@@ -5,7 +5,7 @@
 //! it does not hold is removed, part by part: after each part its range is as if all of it had been sent.
 
 use compact_str::CompactString;
-use star_core::{
+use star_types::{
     collections::{Map, Set},
     ids::{StarId, Version},
     key::Key,

@@ -5,7 +5,7 @@
 
 use std::{collections::VecDeque, time::Duration};
 
-use star_core::{ids::StarId, time::Time};
+use star_types::{ids::StarId, time::Time};
 
 use crate::config::NodeConfig;
 

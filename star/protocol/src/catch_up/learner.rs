@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use star_core::{
+use star_types::{
     collections::Set,
     ids::{Seq, ServerId, StarId},
     key::Key,

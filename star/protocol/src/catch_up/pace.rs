@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use star_core::time::Time;
+use star_types::time::Time;
 
 /// How far ahead of its rate a copy may be before it waits: longer than a tick, after which it goes on.
 const AHEAD_MAX: Duration = Duration::from_millis(40);

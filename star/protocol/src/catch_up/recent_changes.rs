@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use star_core::{ids::Seq, key::Key};
+use star_types::{ids::Seq, key::Key};
 
 use crate::message::Changed;
 

@@ -1,7 +1,7 @@
 //! Answers catch-up requests: builds one part of a star (shard) for a learner or a joining member.
 
 use bytes::Bytes;
-use star_core::{
+use star_types::{
     collections::{Map, Set},
     ids::{Seq, ServerId, Version},
     key::Key,

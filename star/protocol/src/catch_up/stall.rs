@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use star_core::{
+use star_types::{
     ids::{Epoch, Seq, ServerId},
     protocol::StalledJoin,
     time::Time,

@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use star_core::{
+use star_types::{
     View,
     collections::Set,
     ids::{Seq, ServerId},

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use star_core::{
+use star_types::{
     Key,
     ids::{Epoch, ServerId},
     protocol::{Input, TICK_MS},

@@ -1,6 +1,6 @@
 //! Tests of whom the servers report while a network fault delays writes.
 
-use star_core::protocol::{Input, TICK_MS};
+use star_types::protocol::{Input, TICK_MS};
 
 use super::*;
 use crate::{Body, Control, Message, test_cluster::Cluster};

@@ -1,7 +1,7 @@
 //! The readable part of a damaged snapshot, in the form in which a server keeps it and sends it to others for a merge.
 
 use serde::{Deserialize, Serialize, Serializer};
-use star_core::{
+use star_types::{
     ClusterState, View,
     ids::{Epoch, Seq, StarId, Version},
     key::Key,

@@ -1,6 +1,6 @@
 //! Reads what only the journals of earlier releases have. All releases encode a record alike, but earlier ones left some records out.
 
-use star_core::store::Store;
+use star_types::store::Store;
 
 use super::{Change, position::DISCONTINUITY};
 use crate::config::{Bug, NodeConfig};

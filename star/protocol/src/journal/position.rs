@@ -4,7 +4,7 @@
 //! After a gap in the log, they show which stars have lost records, which seqs the later writes have, and where each log ends.
 
 use serde::{Deserialize, Serialize};
-use star_core::{ids::StarId, view::LogEnd};
+use star_types::{ids::StarId, view::LogEnd};
 
 use super::stored::LogEndFormat;
 use crate::replica::Replica;

@@ -5,7 +5,7 @@
 use std::borrow::Cow;
 
 use serde::{Deserialize, Serialize};
-use star_core::{
+use star_types::{
     View,
     ids::{Epoch, Incarnation, Seq, StarId},
     message::{from_postcard, to_postcard},

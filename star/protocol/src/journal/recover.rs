@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use star_core::{
+use star_types::{
     ClusterState,
     ids::{Incarnation, StarId, Version},
     key::Key,
@@ -96,7 +96,7 @@ impl Recovered {
     #[cfg(feature = "planted-bugs")]
     pub fn recorded_values<'b>(
         batches: impl Iterator<Item = &'b [u8]>,
-    ) -> Vec<(Key, Result<&'b [u8], star_core::store::ValueRef>)> {
+    ) -> Vec<(Key, Result<&'b [u8], star_types::store::ValueRef>)> {
         let mut found = Vec::new();
         for (record, mut values) in records(batches) {
             let Record::Star(_, change) = record else { continue };

@@ -1,6 +1,6 @@
 //! Redo: applies each write-ahead log record to a replica during recovery, and leaves the replica ready to rejoin when the replay ends.
 
-use star_core::{
+use star_types::{
     ids::Epoch,
     store::{ValueFault, ValueRef, prelude::*},
 };
@@ -128,7 +128,7 @@ pub(crate) fn finish_replay(replica: &mut Replica, cx: &mut Context<'_, impl Io>
         replica.sessions = Sessions::default();
     }
     if cx.config.has_bug(JournalBug::FloorNotInJournal) {
-        replica.version_floor = star_core::ids::Version(0);
+        replica.version_floor = star_types::ids::Version(0);
     }
     if cx.config.has_bug(JournalBug::OwnWritesStayOwn) {
         let me = cx.me();

@@ -5,7 +5,7 @@
 
 mod earlier_changes;
 
-use star_core::{ids::Incarnation, store::prelude::*, view::Replayed};
+use star_types::{ids::Incarnation, store::prelude::*, view::Replayed};
 
 use self::earlier_changes::EarlierChanges;
 use super::{

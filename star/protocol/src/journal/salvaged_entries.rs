@@ -7,7 +7,7 @@
 use std::{collections::BTreeMap, ops::Bound};
 
 use bytes::Bytes;
-use star_core::{
+use star_types::{
     ids::{Epoch, Seq, Version},
     key::Key,
     replication::catch_up::store_object,

@@ -6,7 +6,7 @@
 
 use std::{borrow::Cow, collections::VecDeque};
 
-use star_core::{
+use star_types::{
     ids::{Epoch, Seq, StarId},
     store::prelude::*,
     view::LogEnd,

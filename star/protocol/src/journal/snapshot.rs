@@ -4,7 +4,7 @@
 //! The store saves the objects (`begin_snapshot`). This module encodes all other state that a restart needs, as records.
 
 use serde::{Deserialize, Serialize};
-use star_core::{
+use star_types::{
     View,
     ids::{Epoch, Incarnation, Seq, Version},
     store::prelude::*,

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use star_core::{
+use star_types::{
     View,
     ids::{Seq, Version},
     key::Key,

@@ -12,7 +12,7 @@ use std::borrow::Cow;
 
 use compact_str::CompactString;
 use serde::{Deserialize, Serialize};
-use star_core::{
+use star_types::{
     ids::{ClientId, Epoch, RequestId, Seq, ServerId, Version, WriteId},
     key::Key,
     message::Condition,

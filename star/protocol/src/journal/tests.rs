@@ -8,7 +8,7 @@ mod repair;
 mod second_copy;
 
 use bytes::Bytes;
-use star_core::{
+use star_types::{
     View,
     collections::Map,
     ids::{Epoch, RequestId, Seq, Version},
@@ -259,7 +259,7 @@ fn a_journal_without_its_tail_is_trusted_only_after_registration() {
 fn a_star_resumes_from_the_longest_journal() {
     let mut c = ready_for_a_write(None).restart(2, None);
     let claims = c.node.claims();
-    let is_known = |claim: &star_core::view::Claim| (claim.committed, claim.whole, claim.is_exact());
+    let is_known = |claim: &star_types::view::Claim| (claim.committed, claim.whole, claim.is_exact());
     assert_eq!(claims.iter().map(is_known).collect::<Vec<_>>(), [(Seq(1), true, false)]);
     // The failure of server a has not been detected yet.
     let Input::Control(Control::Cluster(mut state)) = view(2, 3, [&[0], &[], &[]]) else {
@@ -405,7 +405,7 @@ fn a_member_that_joins_an_empty_star_after_a_disaster_skips_the_lost_versions() 
             unreachable!()
         };
         let mut state = (*state).clone();
-        let recovery = star_core::view::Recovery { generation: 1024, ..star_core::view::Recovery::default() };
+        let recovery = star_types::view::Recovery { generation: 1024, ..star_types::view::Recovery::default() };
         state.recovery = Some(Box::new(recovery));
         let install = from_leader(epoch, Body::Install { from: Seq(0), stamps: Vec::new() }, b"");
         vec![Input::Control(Control::Cluster(state.into())), install]

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
-use star_core::{
+use star_types::{
     ClusterState, View,
     ids::{ServerId, StarId},
     space::CopyRole,

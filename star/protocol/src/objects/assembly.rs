@@ -4,7 +4,7 @@
 
 use std::iter::Peekable;
 
-use star_core::{
+use star_types::{
     Failure, FailureKind,
     error::ErrorCode,
     ids::StarId,
@@ -133,7 +133,7 @@ impl Assembly {
 
 #[cfg(test)]
 mod tests {
-    use star_core::{
+    use star_types::{
         ids::Version,
         object::NewTrailer,
         store::{Commit, Encoding, StoredEncoding, prelude::*},

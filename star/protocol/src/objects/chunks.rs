@@ -7,7 +7,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use star_core::{
+use star_types::{
     ids::Epoch,
     key::Key,
     object::{Catalog, RunId, Trailer},
@@ -39,7 +39,7 @@ pub(crate) struct Collector {
     unread: Vec<RunId>,
     readers: RecentReaders,
     next_review: Time,
-    /// [`star_core::status::Counters::no_space`] at the last tick.
+    /// [`star_types::status::Counters::no_space`] at the last tick.
     shortages: u64,
     /// Whether the keys of a run are being read from disk.
     awaits_keys: bool,

@@ -1,6 +1,6 @@
 //! Decides whether a bucket's [`Guard`] forbids a native write. `DESIGN/s3.md` explains why the origin can do that alone.
 
-use star_core::{
+use star_types::{
     ErrorCode, Failure, FailureKind,
     ids::{Seq, StarId, Version},
     key::Key,

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use star_core::{
+use star_types::{
     admission::{refuse_condition, refuse_key, refuse_request_id, refuse_value},
     error::ErrorCode,
     ids::{RequestId, StarId, Version},

@@ -9,7 +9,7 @@
 
 use std::collections::BTreeSet;
 
-use star_core::{
+use star_types::{
     ids::StarId,
     key::Key,
     object::{ChunkRanges, RunId, Trailer, is_internal},

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use star_core::{
+use star_types::{
     ClusterState,
     ids::{Epoch, ServerId, StarId},
     protocol::Effects,

@@ -3,7 +3,7 @@
 //! The members' medians differ by the delays of their reports. A completed write has reached every member, so the lower bound keeps
 //! a later write from getting an earlier time.
 
-use star_core::store::Modified;
+use star_types::store::Modified;
 
 use super::{ObjectBug, wall_clock::Reading};
 use crate::context::{Context, Io};

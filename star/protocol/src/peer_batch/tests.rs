@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use star_core::protocol::{Input, Protocol};
+use star_types::protocol::{Input, Protocol};
 
 use super::*;
 use crate::test_cluster::Cluster;

@@ -13,7 +13,7 @@ use std::{
     time::Duration,
 };
 
-use star_core::{
+use star_types::{
     ids::{Incarnation, ServerId},
     time::Time,
 };

@@ -1,12 +1,12 @@
 //! Repairs a star (shard) whose write-ahead log is damaged on every server, by merging the intact entries of all those logs.
 //!
 //! While such a star has no members, each server with a consistent prefix fetches the salvaged entries of the others. If they lead from its
-//! prefix to the [goal](star_core::view::RecoveryGoal), it applies them and reports the longer log. The planner then resumes the star from it.
+//! prefix to the [goal](star_types::view::RecoveryGoal), it applies them and reports the longer log. The planner then resumes the star from it.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use star_core::{
+use star_types::{
     ClusterState,
     ids::{Epoch, Incarnation, Seq, ServerId},
     store::{Store, ValueFault},

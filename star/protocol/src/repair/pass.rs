@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use star_core::{key::Key, store::Store, time::Time};
+use star_types::{key::Key, store::Store, time::Time};
 
 use crate::replica::Replica;
 

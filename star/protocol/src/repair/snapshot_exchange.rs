@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use star_core::{
+use star_types::{
     ClusterState, View,
     ids::{Epoch, Incarnation, ServerId},
     time::Time,

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use star_core::{
+use star_types::{
     View,
     ids::{Seq, StarId, Version},
     key::Key,

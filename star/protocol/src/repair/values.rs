@@ -9,7 +9,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use star_core::{
+use star_types::{
     ClusterState, View,
     collections::Set,
     error::ErrorCode,

@@ -1,6 +1,6 @@
 //! Tests that a pass finds exactly the planted differences, while clients write.
 
-use star_core::{
+use star_types::{
     protocol::{Hosted, Input},
     store::{Commit, Encoding, Hint, Modified},
 };

@@ -7,7 +7,7 @@
 
 use std::collections::VecDeque;
 
-use star_core::{
+use star_types::{
     collections::Map,
     ids::{ClientId, Seq, ServerId, Version},
 };

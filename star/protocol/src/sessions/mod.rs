@@ -19,7 +19,7 @@ mod texts;
 use std::time::Duration;
 
 use clients::Clients;
-use star_core::{
+use star_types::{
     ErrorCode, Failure, FailureKind,
     ids::{ClientId, RequestId, Seq, StarId, Version},
     message::ResponseBody,

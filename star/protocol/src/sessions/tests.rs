@@ -1,6 +1,6 @@
 //! Runs the decisions of `StarClient` against the leader's table, without the network between them.
 
-use star_core::{
+use star_types::{
     Key,
     ids::ServerId,
     message::{Condition, RequestBody},

@@ -7,7 +7,7 @@ use std::{collections::VecDeque, hash::BuildHasher, time::Duration};
 
 use hashbrown::HashTable;
 use rustc_hash::FxBuildHasher;
-use star_core::{ids::Seq, time::Time};
+use star_types::{ids::Seq, time::Time};
 
 use crate::message::{DoneText, Outcome};
 
@@ -85,7 +85,7 @@ impl Texts {
 
 #[cfg(test)]
 mod tests {
-    use star_core::Version;
+    use star_types::Version;
 
     use super::*;
 

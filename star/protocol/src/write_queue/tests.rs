@@ -1,4 +1,4 @@
-use star_core::{
+use star_types::{
     error::ErrorCode,
     ids::{RequestId, ServerId},
     key::Key,

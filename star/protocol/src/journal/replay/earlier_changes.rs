@@ -3,7 +3,7 @@
 //! A journal records a commit only with its next batch. So a restarted replica can be slightly behind another one's snapshot, although
 //! both have the same writes. Without this list it would have to scan the whole star, which a damaged key index does not allow.
 
-use star_core::ids::Seq;
+use star_types::ids::Seq;
 
 use crate::{
     catch_up::{RecentChanges, Retention},

@@ -6,7 +6,7 @@
 use bytes::{Buf, BufMut};
 use compact_str::CompactString;
 use serde::{Deserialize, Serialize};
-use star_core::{
+use star_types::{
     ids::{Seq, Version},
     key::Key,
     planted::is_planted,

@@ -2,7 +2,7 @@
 
 use std::{env, fmt::Debug, process::Command};
 
-use star_core::{
+use star_types::{
     ids::{Incarnation, StarId},
     replication::catch_up::Since,
     store::ValueRef,
@@ -269,7 +269,7 @@ fn parts_round_trip() {
 
 #[test]
 fn only_the_checked_in_bytes_detect_two_swapped_fields() {
-    if !star_core::planted::OBEYS_TESTS {
+    if !star_types::planted::OBEYS_TESTS {
         return;
     }
     for (test, result) in [("parts_round_trip", " 1 passed"), ("parts_match_the_checked_in_bytes", " 1 failed")] {

@@ -1,6 +1,6 @@
 //! Tests of the versions with which a star resumes from a log's uncommitted tail after a disaster.
 
-use star_core::view::{LastView, Recovery};
+use star_types::view::{LastView, Recovery};
 
 use super::*;
 
@@ -26,7 +26,7 @@ pub(super) fn log_with_a_tail() -> Vec<Vec<u8>> {
     let mut c = ready_for_a_write(None);
     c.turn(vec![commit(1)]);
     c.turn(vec![from_leader(1, Body::Write(head), b"maybe"), stamp_from_leader(Seq(2), stamp)]);
-    assert_eq!(c.node.replicas()[0].log_end(), star_core::view::LogEnd::new(Epoch(1), Seq(2), Seq(1)));
+    assert_eq!(c.node.replicas()[0].log_end(), star_types::view::LogEnd::new(Epoch(1), Seq(2), Seq(1)));
     c.disk
 }
 

@@ -7,7 +7,7 @@ mod references;
 mod snapshots;
 mod values;
 
-use star_core::{
+use star_types::{
     ErrorCode,
     message::RequestBody,
     view::{Held, LogEnd, Replayed},

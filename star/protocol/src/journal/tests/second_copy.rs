@@ -157,7 +157,7 @@ fn a_learner_reports_the_end_of_its_kept_writes() {
 /// The second copy may have an earlier object that references the chunk. A scan would remove the chunk there, and not yet that object.
 #[test]
 fn a_short_view_collects_no_chunks() {
-    let chunk = star_core::object::RunId::from(7).chunk_key(0, StarId(0), 1);
+    let chunk = star_types::object::RunId::from(7).chunk_key(0, StarId(0), 1);
     let keeps_chunk = |bug| {
         let mut c = Server::start(2, log_with_a_tail(), None);
         c.node.config.bug = bug;

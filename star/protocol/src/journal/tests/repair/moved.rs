@@ -2,7 +2,7 @@
 
 use std::{ops::Range, time::Duration};
 
-use star_core::view::Standing;
+use star_types::view::Standing;
 
 use super::*;
 use crate::{DropBug, DropPolicy, moved::CopyState};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use star_core::store::{Commit, ValueFault};
+use star_types::store::{Commit, ValueFault};
 
 use super::*;
 
