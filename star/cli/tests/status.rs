@@ -166,28 +166,28 @@ fn a_server_at_its_limit_of_connections_gives_its_status_and_admits_other_server
     place.run(&["status", "--check", "--wait", "2m"]).expect(0);
 }
 
-#[test]
-fn a_write_at_the_limit_of_connections_is_refused_with_the_name_of_the_setting() {
-    let place = Place::new(1).with("[limits]\nconnections_max = 40");
-    let _servers = Cluster::serve(&place);
-    let get = json!({"type": "GET", "key": "k"});
-    let mut leaked = Vec::new();
-    // Other connections may end meanwhile, and a write then gets their slot.
-    wait_until("a write is refused", || {
-        let connect = |_| Wire::connect(&place.addrs[0]);
-        let with_slot = |mut wire: Wire| (wire.ask(&get)["code"] != "OVERLOADED").then_some(wire);
-        leaked.extend((0..41).map(connect).map_while(with_slot));
-        let run = place.run(&["put", "k", "v", "--timeout", "2s"]);
-        let is_refused = run.stderr.contains("OVERLOADED") && run.stderr.contains("[limits] connections_max");
-        assert!(run.code == Some(0) || (is_refused && !run.stderr.contains("UNFINISHED")), "{run:#?}");
-        is_refused
-    });
-    drop(leaked);
-    place.run(&["put", "k", "v"]).expect(0);
-}
-
 mod timed {
     use super::*;
+
+    #[test]
+    fn a_write_at_the_limit_of_connections_is_refused_with_the_name_of_the_setting() {
+        let place = Place::new(1).with("[limits]\nconnections_max = 40");
+        let _servers = Cluster::serve(&place);
+        let get = json!({"type": "GET", "key": "k"});
+        let mut leaked = Vec::new();
+        // Other connections may end meanwhile, and a write then gets their slot.
+        wait_until("a write is refused", || {
+            let connect = |_| Wire::connect(&place.addrs[0]);
+            let with_slot = |mut wire: Wire| (wire.ask(&get)["code"] != "OVERLOADED").then_some(wire);
+            leaked.extend((0..41).map(connect).map_while(with_slot));
+            let run = place.run(&["put", "k", "v", "--timeout", "2s"]);
+            let is_refused = run.stderr.contains("OVERLOADED") && run.stderr.contains("[limits] connections_max");
+            assert!(run.code == Some(0) || (is_refused && !run.stderr.contains("UNFINISHED")), "{run:#?}");
+            is_refused
+        });
+        drop(leaked);
+        place.run(&["put", "k", "v"]).expect(0);
+    }
 
     #[test]
     fn check_follows_a_cluster_that_loses_its_majority_and_recovers() {

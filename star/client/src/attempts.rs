@@ -25,6 +25,8 @@ pub(super) type Outcome = (Result<Response, ClientError>, bool);
 /// The pause after a failed attempt, which doubles each time, and its bound.
 pub(super) const PAUSE_MIN: Duration = Duration::from_millis(1);
 pub(super) const PAUSE_MAX: Duration = Duration::from_millis(50);
+/// A refused write is sent again only while its deadline is this many pauses away.
+const LAST_ATTEMPT_PAUSES: u32 = 6;
 
 /// A request with a large value is sent so often at most after the time for it was up: bytes that moved gave it more.
 const BULK_ATTEMPTS_MAX: usize = 8;
@@ -139,8 +141,11 @@ impl RetryState {
                 self.deadline = self.deadline + Clock.now().since(began);
             }
             self.may_be_done |= may_have_applied(request, &error);
+            // An attempt that the deadline cuts short would turn a clear refusal into an unknown outcome.
+            let pauses =
+                if error.claims_not_applied() && names::is_write(&request.body) { LAST_ATTEMPT_PAUSES } else { 1 };
             if !error.retry()
-                || Clock.now() + self.pause >= self.deadline
+                || Clock.now() + pauses * self.pause >= self.deadline
                 || router.awaits_operator(&error, star, &mut blocked_since)
             {
                 return self.end(server, error);
