@@ -158,7 +158,7 @@ pub trait Requests<M> {
     fn status(&self) -> String;
 
     /// A client's request.
-    #[inline]
+    #[inline(always)]
     fn on_request<E: Effects<M>>(&mut self, effects: &mut E, token: Token, mut request: Request) {
         bind_to_content(&mut request);
         let asker = Asker::Client(token);
