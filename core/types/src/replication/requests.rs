@@ -159,6 +159,7 @@ pub trait Requests<M> {
 
     /// A client's request.
     #[inline(always)]
+    #[expect(clippy::inline_always, reason = "the call costs a read 1 % of its instructions")]
     fn on_request<E: Effects<M>>(&mut self, effects: &mut E, token: Token, mut request: Request) {
         bind_to_content(&mut request);
         let asker = Asker::Client(token);
