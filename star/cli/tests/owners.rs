@@ -137,7 +137,7 @@ fn root_reads_over_tcp_from_a_server_that_runs_as_another_user() {
 }
 
 #[test]
-fn a_user_without_access_to_the_store_is_told_how_to_get_it() {
+fn a_client_without_access_to_the_store_is_told_how_to_get_it_as_another_user() {
     let place = Place::new(1).with_cluster("open = true");
     let _servers = Cluster::serve(&place);
     place.run(&["set", "key", "value"]).expect(0);
