@@ -1,21 +1,25 @@
 //! The messages of clients and servers. `star_core::message` puts them into frames, or into JSON.
 
+mod cursor;
 mod local;
 mod object;
 mod operation;
 mod request;
 mod response;
+mod watch;
 
 use bytes::Bytes;
 use compact_str::CompactString;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 pub use self::{
-    local::{Capacity, ChunkId, Local, Notice, Position, RoomPlace, SERVICE_LIST},
+    cursor::{Cursor, InvalidCursor, ShardPosition},
+    local::{Capacity, ChunkId, Local, RoomPlace},
     object::{ObjectRequest, ObjectResponse, ReadPart, WriteOptions},
     operation::Operation,
     request::{Condition, ListRequest, Request, RequestBody, SetEntry, decode_set},
     response::{ManyEntry, Response, ResponseBody},
+    watch::{Change, ChangeBatch, FeedAction, FeedConfig, FeedName, FeedStatus, WatchRequest},
 };
 use crate::ids::{Epoch, StarId};
 

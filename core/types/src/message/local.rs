@@ -1,22 +1,11 @@
-//! What a server is asked beside reads and writes: room for values that a process of its machine writes in place, notices
-//! of changes, and how full its store is. The protocol knows nothing of it.
-
-use std::{fmt, str::FromStr};
+//! What a server is asked beside reads and writes: room for values that a process of its machine writes in place, changes,
+//! and how full its store is.
 
 use bytes::Bytes;
-use compact_str::CompactString;
 use serde::{Deserialize, Serialize};
 
-use super::{Condition, ObjectRequest, Request, Wire, from_postcard, to_postcard};
-use crate::{
-    ids::{RequestId, Version},
-    key::Key,
-    object::RunId,
-    store::Encoding,
-};
-
-/// The version of the notice without a key with which a list of all stars that are served here begins.
-pub const SERVICE_LIST: Version = Version(u64::MAX);
+use super::{Condition, ObjectRequest, Request, WatchRequest, Wire, from_postcard, to_postcard};
+use crate::{ids::RequestId, key::Key, object::RunId, store::Encoding};
 
 /// A question to one server about its own store. Answered by a [`super::Response`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -49,20 +38,8 @@ pub enum Local {
     },
     /// How full the server's store is.
     Capacity,
-    /// Notices of what changed in the server's store. Waits for some if there are none.
-    Watch {
-        /// What the keys begin with; empty for all.
-        prefix: CompactString,
-        /// Where the last notices ended; `None` for what changes from now on.
-        after: Option<Position>,
-        /// The most notices in the answer; at least 1.
-        limit: u32,
-        /// After how many milliseconds without notices it is answered all the same.
-        wait_ms: u32,
-        /// Whether the asker listens to several servers, and wants notices of which stars this one serves. Otherwise it gets `missed`
-        /// unless this server serves all stars.
-        wants_service: bool,
-    },
+    /// Asks for changes, and waits if there are none. Answered by [`super::ResponseBody::Changes`].
+    Watch(Box<WatchRequest>),
     /// Like `Create`, for a chunk of whole memory pages.
     CreateChunk {
         /// The chunk.
@@ -138,41 +115,6 @@ pub struct Capacity {
     pub room_bytes: u64,
     /// Bytes of replaced and removed objects that readers hold.
     pub pinned_bytes: u64,
-}
-
-/// A change of the objects of one server's store.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Notice {
-    /// The key.
-    pub key: CompactString,
-    /// The object's version: of the new one, or of the one that was removed.
-    pub version: Version,
-    /// The length of the new object; `None` if the key has none any more.
-    pub value_bytes: Option<u64>,
-}
-
-/// A point in the changes of a store: its server's life, and how many there were in it. As text the two with a `-` between.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Position {
-    /// The server's incarnation.
-    pub life: u64,
-    /// Changes in that life before this point.
-    pub number: u64,
-}
-
-impl fmt::Display for Position {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}-{}", self.life, self.number)
-    }
-}
-
-impl FromStr for Position {
-    type Err = ();
-
-    fn from_str(text: &str) -> Result<Self, ()> {
-        let (life, number) = text.split_once('-').ok_or(())?;
-        Ok(Self { life: life.parse().map_err(|_| ())?, number: number.parse().map_err(|_| ())? })
-    }
 }
 
 impl Wire for Local {

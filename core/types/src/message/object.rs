@@ -3,7 +3,7 @@
 use compact_str::CompactString;
 use serde::{Deserialize, Serialize};
 
-use super::{Condition, Operation, Request, RequestBody, ResponseBody};
+use super::{Condition, FeedAction, FeedName, FeedStatus, Operation, Request, RequestBody, ResponseBody};
 use crate::{
     bounded,
     ids::{RequestId, StarId, Version},
@@ -126,6 +126,22 @@ pub enum ObjectRequest {
         /// Whether to begin a new comparison first.
         starts: bool,
     },
+    /// Changes a feed in one shard.
+    Feed {
+        /// A shard that the server serves.
+        star: StarId,
+        /// The feed.
+        feed: FeedName,
+        /// What to do.
+        action: FeedAction,
+    },
+    /// Asks for the state of the feeds in one shard.
+    ListFeeds {
+        /// A shard that the server serves.
+        star: StarId,
+        /// See [`FeedName::caller`]. Such a caller sees only the feeds that it consumes.
+        caller: Option<CompactString>,
+    },
 }
 
 /// What a write stores beside an object's bytes.
@@ -206,7 +222,12 @@ impl ObjectRequest {
             | Self::SetGuard { key, .. }
             | Self::Read { key, .. }
             | Self::ReadChunk { key, .. } => Some(key),
-            Self::DeletePrefix { .. } | Self::Time | Self::TestWrite { .. } | Self::Scrub { .. } => None,
+            Self::DeletePrefix { .. }
+            | Self::Time
+            | Self::TestWrite { .. }
+            | Self::Scrub { .. }
+            | Self::Feed { .. }
+            | Self::ListFeeds { .. } => None,
         }
     }
 
@@ -215,8 +236,8 @@ impl ObjectRequest {
         match self {
             Self::Put { .. } => Operation::Set,
             Self::PutChunk { .. } => Operation::SetChunk,
-            Self::Hold { .. } | Self::CheckSpace { .. } | Self::SetGuard { .. } => Operation::Other,
-            Self::Time | Self::TestWrite { .. } | Self::Scrub { .. } => Operation::Status,
+            Self::Hold { .. } | Self::CheckSpace { .. } | Self::SetGuard { .. } | Self::Feed { .. } => Operation::Other,
+            Self::Time | Self::TestWrite { .. } | Self::Scrub { .. } | Self::ListFeeds { .. } => Operation::Status,
             Self::Read { .. } => Operation::Get,
             Self::ReadChunk { .. } => Operation::GetChunk,
             Self::DeletePrefix { .. } | Self::DeleteByRules { .. } => Operation::Delete,
@@ -237,7 +258,9 @@ impl ObjectRequest {
             | Self::DeletePrefix { .. }
             | Self::Time
             | Self::TestWrite { .. }
-            | Self::Scrub { .. } => None,
+            | Self::Scrub { .. }
+            | Self::Feed { .. }
+            | Self::ListFeeds { .. } => None,
         }
     }
 
@@ -302,6 +325,8 @@ pub enum ObjectResponse {
     Time(crate::time::ClusterTime),
     /// The state of a comparison of replicas.
     Scrub(crate::status::ScrubStatus),
+    /// The feeds of a shard.
+    Feeds(#[serde(deserialize_with = "bounded::list::<_, _, LIST_MAX>")] Vec<FeedStatus>),
 }
 
 impl From<ObjectResponse> for ResponseBody {

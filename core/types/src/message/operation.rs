@@ -60,7 +60,7 @@ impl Operation {
         match request {
             Local::Seal { .. } => Self::Set,
             Local::SealChunk { .. } => Self::SetChunk,
-            Local::Watch { .. } => Self::Watch,
+            Local::Watch(_) => Self::Watch,
             Local::Capacity | Local::Metrics { .. } => Self::Status,
             Local::Create { .. } | Local::CreateChunk { .. } | Local::Abort { .. } => Self::Other,
         }

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use compact_str::CompactString;
 use serde::{Deserialize, Deserializer, Serialize, de::Error};
 
-use super::{Capacity, Notice, ObjectResponse, Position, RoomPlace, Wire, from_postcard, to_postcard};
+use super::{Capacity, ChangeBatch, ObjectResponse, RoomPlace, Wire, from_postcard, to_postcard};
 use crate::{
     error::{ErrorCode, Failure},
     ids::Version,
@@ -62,16 +62,8 @@ pub enum ResponseBody {
     Done,
     /// How full the server's store is.
     Capacity(Capacity),
-    /// What changed in the server's store, in order.
-    Notices {
-        /// The changes; none if nothing changed in time.
-        #[serde(deserialize_with = "crate::bounded::list::<_, _, { 1 << 14 }>")]
-        notices: Vec<Notice>,
-        /// Whether there were changes before these that the server does not remember any more.
-        missed: bool,
-        /// Where to go on.
-        next: Position,
-    },
+    /// The changes after a cursor.
+    Changes(Box<ChangeBatch>),
     /// The result of a [`super::ObjectRequest`].
     Object(Box<ObjectResponse>),
 }
@@ -113,7 +105,7 @@ fn without_parts<'de, D: Deserializer<'de>>(deserializer: D) -> Result<ResponseB
         Room,
         Done,
         Capacity,
-        Notices,
+        Changes,
     }
     Ok(match Part::deserialize(deserializer)? {
         Part::Written { version } => ResponseBody::Written { version },
@@ -122,7 +114,7 @@ fn without_parts<'de, D: Deserializer<'de>>(deserializer: D) -> Result<ResponseB
         Part::Conflict { version } => ResponseBody::Conflict { version },
         Part::Keys { keys, more } => ResponseBody::Keys { keys, more },
         Part::Many => return Err(D::Error::custom("a multi-key response is nested in another")),
-        Part::Room | Part::Done | Part::Capacity | Part::Notices => {
+        Part::Room | Part::Done | Part::Capacity | Part::Changes => {
             return Err(D::Error::custom("a multi-key response has an entry of an invalid type"));
         }
         Part::Status(text) => ResponseBody::Status(text),
