@@ -28,9 +28,10 @@ pub use damaged_snapshots::add_damaged_snapshots;
 pub use server::{ServerOptions, StarServer, StartError, control_plane, wait_for_peers};
 pub use star_client::{
     Attributes, BlockingClient, BlockingReader, BlockingWriter, ByteRange, Cache, CacheError, CacheUsage, Capacity,
-    CasOutcome, ClientError, ClientOptions, Condition, Credentials, Encoding, ErrorCode, Event, Expiry, Failure,
-    ListEntry, Listing, NetworkError, Notice, Object, ObjectInfo, ObjectReader, ObjectRef, ObjectWriter, Options, Page,
-    Room, Spool, SpoolingWriter, Staged, StarClient, Subscription, Transport, Value, Version, WriteOptions,
+    CasOutcome, Change, ClientError, ClientOptions, Condition, Credentials, Cursor, Encoding, ErrorCode, Event, Expiry,
+    Failure, FeedConfig, FeedStatus, InvalidCursor, ListEntry, Listing, Mirror, NetworkError, Object, ObjectInfo,
+    ObjectReader, ObjectRef, ObjectWriter, Options, Page, Room, Spool, SpoolingWriter, Staged, StarClient,
+    Subscription, Transport, Value, Version, WriteOptions,
 };
 pub use star_host::{ControlOptions, ServerFailure};
 pub use star_protocol as protocol;

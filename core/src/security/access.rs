@@ -283,7 +283,7 @@ impl Access {
         }
     }
 
-    /// Returns what to send instead of a response: notices without unreadable keys, a status with its part `security`, or the
+    /// Returns what to send instead of a response: changes without unreadable keys, a status with its part `security`, or the
     /// refusal of an overwrite.
     #[cold]
     pub(crate) fn adjust_response(&mut self, frame_id: u64, body: &ResponseBody) -> Option<ResponseBody> {
@@ -295,15 +295,18 @@ impl Access {
         }
         let rights = if let Principal::Key(key, _) = &self.principal { Some(&key.rights) } else { None };
         match body {
-            ResponseBody::Notices { .. } if rights.is_some() && !self.security.are_keys_current() => {
+            ResponseBody::Changes(_) if rights.is_some() && !self.security.are_keys_current() => {
                 Some(ResponseBody::Error(stale().failure))
             }
-            ResponseBody::Notices { notices, missed, next } => {
+            ResponseBody::Changes(batch) => {
                 let Principal::Key(key, _) = &self.principal else { return None };
                 let caller = Caller { key, deny_rules: &self.deny_rules };
-                // Notices without a key say which stars the server serves.
-                let visible = notices.iter().filter(|notice| notice.key.is_empty() || caller.may_see(&notice.key));
-                Some(ResponseBody::Notices { notices: visible.cloned().collect(), missed: *missed, next: *next })
+                if batch.changes.iter().all(|change| caller.may_see(&change.key)) {
+                    return None;
+                }
+                let mut visible = batch.clone();
+                visible.changes.retain(|change| caller.may_see(&change.key));
+                Some(ResponseBody::Changes(visible))
             }
             ResponseBody::Status(text) => {
                 let is_open = self.security.trust().is_open() && !self.security.policy().is_required;

@@ -9,7 +9,7 @@ use crate::{
     admission::refuse_request_id,
     hex::hex,
     ids::{RequestId, Version},
-    message::{Condition, ListRequest, Local, ObjectRequest, RequestBody},
+    message::{Condition, FeedAction, ListRequest, Local, ObjectRequest, RequestBody, WatchRequest},
     object::{Attributes, Expiry, is_system},
     planted::is_planted,
 };
@@ -41,6 +41,10 @@ pub(super) enum Forbidden {
     InjectFault,
     #[error("compare replicas, which needs an admin key")]
     Scrub,
+    #[error("create, change or delete a feed, which needs an admin key")]
+    ManageFeed,
+    #[error("watch the records of the S3 gateway, which needs an admin key")]
+    WatchSystemKeys,
     #[error("act as a server")]
     ActAsServer,
 }
@@ -59,13 +63,7 @@ pub(super) fn apply(caller: &Caller<'_>, action: Action<'_>) -> Decision {
     match action {
         Action::Any | Action::Local(Local::Capacity | Local::Metrics { .. }) => Ok(()),
         Action::Request(request) => check_request(caller, &mut request.body),
-        Action::Local(Local::Watch { prefix, .. }) => {
-            // The response is filtered too.
-            if let [only] = &caller.readable(prefix)?[..] {
-                prefix.clone_from(only);
-            }
-            Ok(())
-        }
+        Action::Local(Local::Watch(watch)) => caller.check_watch(watch),
         Action::Local(Local::Create { key, .. }) if is_system(key.as_str()) && !rights.admin => {
             Err(Forbidden::WriteSystemKey)
         }
@@ -146,6 +144,17 @@ fn check_object_request(caller: &Caller<'_>, request: &mut ObjectRequest) -> Dec
         }
         ObjectRequest::Time | ObjectRequest::TestWrite { .. } => Ok(()),
         ObjectRequest::Scrub { .. } => ensure(rights.admin, || Forbidden::Scrub),
+        ObjectRequest::Feed { feed, action, .. } => {
+            feed.caller = caller.consumer_name();
+            match action {
+                FeedAction::Create(_) | FeedAction::Delete => ensure(rights.admin, || Forbidden::ManageFeed),
+                FeedAction::Acknowledge { .. } => Ok(()),
+            }
+        }
+        ObjectRequest::ListFeeds { caller: name, .. } => {
+            *name = caller.consumer_name();
+            Ok(())
+        }
         ObjectRequest::CheckSpace { key, .. } => caller.check_read_or_add(key.as_str()),
         ObjectRequest::Read { key, .. } | ObjectRequest::ReadChunk { key, .. } => {
             caller.check(Verb::Read, key.as_str())
@@ -162,7 +171,26 @@ impl Caller<'_> {
     /// Returns whether a watch may report changes of this key.
     pub(super) fn may_see(&self, key: &str) -> bool {
         self.key.rights.may_read(key)
+            && (self.key.rights.admin || !is_system(key))
             && !self.deny_rules.iter().any(|rule| rule.forbids(Verb::List, key) || rule.forbids(Verb::Read, key))
+    }
+
+    /// Returns the name that a feed's consumer must have, or `None` for an admin, which may use every feed.
+    fn consumer_name(&self) -> Option<CompactString> {
+        (!self.key.rights.admin).then(|| self.key.name.as_str().into())
+    }
+
+    /// Checks a watch, and narrows its prefix. The response is filtered too.
+    fn check_watch(&self, watch: &mut WatchRequest) -> Decision {
+        if let Some(feed) = &mut watch.feed {
+            feed.caller = self.consumer_name();
+            return Ok(());
+        }
+        ensure(self.key.rights.admin || !is_system(&watch.prefix), || Forbidden::WatchSystemKeys)?;
+        if let [only] = &self.readable(&watch.prefix)?[..] {
+            watch.prefix.clone_from(only);
+        }
+        Ok(())
     }
 
     #[inline]

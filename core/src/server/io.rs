@@ -845,7 +845,7 @@ impl<M: Wire> Effects<M> for Io {
     }
 
     fn reply(&mut self, token: Token, body: &ResponseBody, value: &[u8]) {
-        if matches!(body, ResponseBody::Status(_) | ResponseBody::Notices { .. } | ResponseBody::Conflict { .. })
+        if matches!(body, ResponseBody::Status(_) | ResponseBody::Changes(_) | ResponseBody::Conflict { .. })
             && let Some(adjusted) = self.adjust_response(token, body)
         {
             return self.respond(token, &adjusted, &[]);

@@ -44,7 +44,7 @@ impl<P: Protocol> State<P> {
                 let metrics = io.recorder.metrics(&io.offloaded, io.open_connections(), *history_since_s);
                 serde_json::to_string(&metrics).ok().map(ResponseBody::Status)
             }
-            Local::Watch { prefix, .. } => refuse_range("prefix", prefix),
+            Local::Watch(watch) => refuse_range("prefix", &watch.prefix),
             _ => None,
         };
         let outcome = match local {

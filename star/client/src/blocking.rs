@@ -5,21 +5,22 @@ mod objects;
 use std::{
     io, mem,
     sync::{Arc, OnceLock},
+    thread,
     time::Duration,
 };
 
 use bytes::Bytes;
 use star_core::{
-    Clock, KeyRef, Version,
-    message::{Capacity, Condition, WriteOptions},
+    Clock, ErrorCode, KeyRef, Version,
+    message::{Capacity, Condition, Cursor, FeedConfig, FeedStatus, WriteOptions},
     object::{ByteRange, ObjectInfo},
 };
 use star_objstore::OwnerProcess;
-use tokio::{task::yield_now, time::timeout};
+use tokio::{sync::oneshot, task::yield_now, time::timeout};
 
 pub use self::objects::{BlockingReader, BlockingWriter};
 use crate::{
-    CasOutcome, ClientError, Event, Listing, Object, ObjectRef, Options, Page, Room, StarClient, Subscription,
+    CasOutcome, ClientError, Event, Listing, Mirror, Object, ObjectRef, Options, Page, Room, StarClient, Subscription,
     mapped::MappedRead, throttle::Throttle,
 };
 
@@ -27,7 +28,7 @@ use crate::{
 ///
 /// Do not use it inside an async runtime: tokio panics when a runtime thread blocks on another runtime.
 ///
-/// After a `fork`, the first operation in the child opens new connections. Rooms and subscriptions remain the parent's.
+/// After a `fork`, the first operation in the child opens new connections. Rooms, subscriptions and mirrors remain the parent's.
 #[derive(Debug)]
 pub struct BlockingClient {
     runtime: Arc<Runtime>,
@@ -239,6 +240,79 @@ impl BlockingClient {
     pub fn next(&self, subscription: &mut Subscription, within: Duration) -> Result<Option<Event>, ClientError> {
         let next = async { timeout(within, subscription.next()).await };
         self.here()?.runtime.block_on(next).ok().transpose()
+    }
+
+    /// Continues a watch after `cursor`. See [`StarClient::subscribe_after`].
+    pub fn subscribe_after(&self, prefix: &str, cursor: &Cursor) -> Result<Subscription, ClientError> {
+        self.wait(self.client()?.subscribe_after(prefix, cursor))?
+    }
+
+    /// Returns the present position for a watch of `prefix`. See [`StarClient::cursor`].
+    pub fn cursor(&self, prefix: &str) -> Result<Cursor, ClientError> {
+        self.wait(self.client()?.cursor(prefix))?
+    }
+
+    /// Lists all objects under `prefix`, with the cursor that continues the listing. See [`StarClient::list_with_cursor`].
+    pub fn list_with_cursor(&self, prefix: &str) -> Result<(Listing, Cursor), ClientError> {
+        self.wait(self.client()?.list_with_cursor(prefix))?
+    }
+
+    /// Reads all objects under `prefix` into memory, and keeps them current. See [`StarClient::mirror`].
+    ///
+    /// The mirror has a thread and connections of its own, because this client's runtime runs only during calls.
+    pub fn mirror(&self, prefix: &str) -> Result<Mirror, ClientError> {
+        let this = self.here()?;
+        let addrs = this.addrs.clone();
+        let known_addrs = this.client.addresses();
+        let options = this.client.router().options().clone();
+        let prefix = prefix.to_owned();
+        let (sender, receiver) = oneshot::channel();
+        let run = move || {
+            let connected = Self::connect(&addrs, options.clone()).or_else(|_| Self::connect(&known_addrs, options));
+            let loaded = connected.and_then(|own| Ok((own.wait(Mirror::load(own.client.clone(), &prefix))??, own)));
+            match loaded {
+                Ok(((mirror, task), own)) => {
+                    drop(sender.send(Ok(mirror)));
+                    own.runtime.block_on(task);
+                }
+                Err(error) => drop(sender.send(Err(error))),
+            }
+        };
+        let failed = |reason: String| {
+            ClientError::refused(ErrorCode::Internal, format!("cannot run the thread of the mirror: {reason}"))
+        };
+        thread::Builder::new().name("star-mirror".to_owned()).spawn(run).map_err(|error| failed(error.to_string()))?;
+        receiver.blocking_recv().map_err(|error| failed(error.to_string()))?
+    }
+
+    /// Returns whether the contents of `mirror` change `within` the timeout. See [`Mirror::changed`].
+    pub fn changed(&self, mirror: &mut Mirror, within: Duration) -> Result<bool, ClientError> {
+        self.wait(async { timeout(within, mirror.changed()).await.is_ok() })
+    }
+
+    /// Creates a feed, or changes its limits. See [`StarClient::create_feed`].
+    pub fn create_feed(&self, name: &str, config: FeedConfig) -> Result<(), ClientError> {
+        self.wait(self.client()?.create_feed(name, config))?
+    }
+
+    /// Deletes a feed, and returns whether it existed. See [`StarClient::delete_feed`].
+    pub fn delete_feed(&self, name: &str) -> Result<bool, ClientError> {
+        self.wait(self.client()?.delete_feed(name))?
+    }
+
+    /// Returns the state of each feed. See [`StarClient::feeds`].
+    pub fn feeds(&self) -> Result<Vec<FeedStatus>, ClientError> {
+        self.wait(self.client()?.feeds())?
+    }
+
+    /// Reads a feed from its acknowledged position. [`Self::next`] returns the events. See [`StarClient::read_feed`].
+    pub fn read_feed(&self, name: &str) -> Result<Subscription, ClientError> {
+        self.wait(self.client()?.read_feed(name))?
+    }
+
+    /// Releases a feed's changes up to `cursor`. See [`StarClient::acknowledge`].
+    pub fn acknowledge(&self, name: &str, cursor: &Cursor) -> Result<(), ClientError> {
+        self.wait(self.client()?.acknowledge(name, cursor))?
     }
 
     /// Stores `value` with attributes and an expiry time. See [`crate::StarClient::put`].

@@ -7,8 +7,8 @@ use star_core::{
     Clock, ErrorCode, Key, KeyRef, RequestId, StarId, Version,
     admission::PARTS_MAX,
     message::{
-        Capacity, Condition, ObjectRequest, ObjectResponse, ReadPart, Request, RequestBody, Response, ResponseBody,
-        WriteOptions,
+        Capacity, Condition, Cursor, FeedAction, FeedConfig, FeedStatus, ObjectRequest, ObjectResponse, ReadPart,
+        Request, RequestBody, Response, ResponseBody, WriteOptions,
     },
     object::{ByteRange, CHUNK_BYTES, ObjectInfo, Run, RunId, salted},
     security::Credentials,
@@ -19,9 +19,10 @@ use star_objstore::Evicted;
 use tokio::task::JoinSet;
 
 use crate::{
-    Cache, CasOutcome, ClientError, ContentLabel, Listing, Object, ObjectReader, ObjectRef, ObjectWriter, Options,
-    Page, Room, SharedObject, Staged, Subscription,
+    Cache, CasOutcome, ClientError, ContentLabel, Listing, Mirror, Object, ObjectReader, ObjectRef, ObjectWriter,
+    Options, Page, Room, SharedObject, Staged, Subscription,
     cache::CacheRead,
+    feed,
     list::list_all_stars,
     load::Loader,
     many,
@@ -755,7 +756,111 @@ impl StarClient {
     /// # }
     /// ```
     pub async fn subscribe(&self, prefix: &str) -> Result<Subscription, ClientError> {
-        Subscription::begin(Arc::clone(&self.router), prefix.into()).await
+        Subscription::begin(Arc::clone(&self.router), prefix, None, None).await
+    }
+
+    /// Continues a watch after `cursor`, which may be from another process, or from before a restart of the cluster.
+    ///
+    /// If the servers no longer have all changes since then, the subscription reports [`Event::Missed`](crate::Event::Missed).
+    ///
+    /// # Errors
+    ///
+    /// Fails with `BAD_REQUEST` for a cursor of another cluster.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # async fn example(client: star_client::StarClient) -> Result<(), Box<dyn std::error::Error>> {
+    /// let cursor = std::fs::read_to_string("cursor")?.parse()?;
+    /// let mut subscription = client.subscribe_after("users/", &cursor).await?;
+    /// println!("{:?}", subscription.next().await?);
+    /// std::fs::write("cursor", subscription.cursor().to_string())?;
+    /// # Ok(()) }
+    /// ```
+    pub async fn subscribe_after(&self, prefix: &str, cursor: &Cursor) -> Result<Subscription, ClientError> {
+        Subscription::begin(Arc::clone(&self.router), prefix, None, Some(cursor)).await
+    }
+
+    /// Returns the present position for a watch of `prefix`. Take it before a listing, and the watch has all that the listing lacks.
+    pub async fn cursor(&self, prefix: &str) -> Result<Cursor, ClientError> {
+        Ok(self.subscribe(prefix).await?.cursor())
+    }
+
+    /// Lists all objects under `prefix`, and returns the cursor from which [`Self::subscribe_after`] continues that listing.
+    ///
+    /// The watch may repeat changes that the listing has already. To list page by page, use [`Self::cursor`] and [`Self::scan`].
+    pub async fn list_with_cursor(&self, prefix: &str) -> Result<(Listing, Cursor), ClientError> {
+        let cursor = self.cursor(prefix).await?;
+        let mut all = Listing { entries: Vec::new(), more: true };
+        while all.more {
+            let page = self.scan(prefix, "", all.entries.last().map(|entry| entry.key.as_str()), 1000).await?;
+            all.entries.extend(page.entries);
+            all.more = page.more;
+        }
+        Ok((all, cursor))
+    }
+
+    /// Reads all objects under `prefix` into memory, and keeps them current in a task of the calling runtime.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # async fn example(client: star_client::StarClient) -> Result<(), star_client::ClientError> {
+    /// let mut settings = client.mirror("settings/").await?;
+    /// loop {
+    ///     println!("{:?}", settings.get("settings/color"));
+    ///     settings.changed().await;
+    /// }
+    /// # }
+    /// ```
+    pub async fn mirror(&self, prefix: &str) -> Result<Mirror, ClientError> {
+        let (mirror, task) = Mirror::load(self.clone(), prefix).await?;
+        tokio::spawn(task);
+        Ok(mirror)
+    }
+
+    /// Creates a feed, which keeps every change under its prefixes from now on until it is acknowledged. It needs admin rights.
+    ///
+    /// For an existing feed, it changes the limits and the consumer. After an error, repeat the call: some shards may lack the feed.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # async fn example(client: star_client::StarClient) -> Result<(), star_client::ClientError> {
+    /// client.create_feed("thumbnails", star_client::FeedConfig::new("photos/")).await?;
+    /// let mut feed = client.read_feed("thumbnails").await?;
+    /// loop {
+    ///     println!("{:?}", feed.next().await?);
+    ///     feed.acknowledge().await?;
+    /// }
+    /// # }
+    /// ```
+    pub async fn create_feed(&self, name: &str, config: FeedConfig) -> Result<(), ClientError> {
+        feed::change(&self.router, name, FeedAction::Create(config)).await.map(drop)
+    }
+
+    /// Deletes a feed with its unacknowledged changes, and returns whether it existed. It needs admin rights.
+    pub async fn delete_feed(&self, name: &str) -> Result<bool, ClientError> {
+        feed::change(&self.router, name, FeedAction::Delete).await
+    }
+
+    /// Returns the feeds in the order of their names. A client key without admin rights sees those that it consumes.
+    pub async fn feeds(&self) -> Result<Vec<FeedStatus>, ClientError> {
+        feed::list(&self.router).await
+    }
+
+    /// Reads a feed from its acknowledged position. See [`Self::create_feed`] for an example.
+    ///
+    /// # Errors
+    ///
+    /// Fails with `BAD_REQUEST` if the feed does not exist, and with `FORBIDDEN` unless the client key is its consumer or an admin.
+    pub async fn read_feed(&self, name: &str) -> Result<Subscription, ClientError> {
+        Subscription::begin(Arc::clone(&self.router), "", Some(name), None).await
+    }
+
+    /// Releases a feed's changes up to `cursor`. An earlier cursor than the acknowledged one changes nothing.
+    pub async fn acknowledge(&self, name: &str, cursor: &Cursor) -> Result<(), ClientError> {
+        feed::acknowledge(&self.router, name, cursor, &Cursor::default()).await
     }
 
     /// Sends a low-level request, and retries it on other servers until it succeeds or [`Options::give_up_after`] has passed.

@@ -23,13 +23,14 @@ mod bulk;
 mod cache;
 mod client;
 mod directory;
-mod ears;
 mod error;
+mod feed;
 mod health;
 mod list;
 mod load;
 mod many;
 mod mapped;
+mod mirror;
 mod names;
 mod objects;
 mod options;
@@ -49,13 +50,14 @@ pub use client::StarClient;
 pub use error::ClientError;
 pub use list::{Listing, Page};
 pub use mapped::ObjectRef;
+pub use mirror::Mirror;
 pub use objects::{ObjectReader, ObjectWriter, Spool, SpoolingWriter, Staged};
 pub use options::{Options, Transport};
 pub use room::Room;
 use star_core::message::{Response, ResponseBody};
 pub use star_core::{
     ErrorCode, Failure, Version,
-    message::{Capacity, Condition, Notice, WriteOptions},
+    message::{Capacity, Change, Condition, Cursor, FeedConfig, FeedStatus, InvalidCursor, WriteOptions},
     network::{ClientOptions, NetworkError},
     object::{Attributes, ByteRange, Expiry, ListEntry, ObjectInfo},
     security::Credentials,

@@ -13,7 +13,7 @@ use tokio::task::JoinSet;
 
 use crate::{
     CasOutcome, ClientError, Options,
-    attempts::{FirstAttempt, Outcome, RetryQueue, RetryState},
+    attempts::{FirstAttempt, Outcome, PAUSE_MAX, RetryQueue, RetryState},
     directory::Server,
     health::is_read,
     many,
@@ -84,6 +84,16 @@ impl Router {
             Some(RequestId::Unnamed) => self.write_unnamed(request, deadline, None, None).await.0,
             _ => self.call_named(&request, deadline, None).await.0,
         }
+    }
+
+    /// Returns the number of shards. Waits for the cluster's first view, if the client has connected before it.
+    pub(crate) async fn wait_for_shards(&self) -> Result<u16, ClientError> {
+        let deadline = Clock.now() + self.options.give_up_after;
+        while self.servers.star_count().is_err() && Clock.now() < deadline {
+            tokio::time::sleep(PAUSE_MAX).await;
+            self.servers.ask_who_serves(&self.servers.any(), deadline).await;
+        }
+        self.servers.star_count()
     }
 
     /// Sends a plain SET.

@@ -23,8 +23,8 @@ use crate::{
     ids::{RequestId, StarId, Version},
     key::Key,
     message::{
-        Asked, Condition, Fault, ListRequest, Local, ObjectRequest, ReadPart, Request, RequestBody, SetEntry,
-        WriteOptions,
+        Asked, Condition, Cursor, Fault, FeedAction, FeedConfig, FeedName, ListRequest, Local, ObjectRequest, ReadPart,
+        Request, RequestBody, SetEntry, WatchRequest, WriteOptions,
     },
     object::{Attributes, ByteRange, Expiry, Run, RunId},
     store::Encoding,
@@ -35,12 +35,11 @@ pub const LIST_LIMIT_DEFAULT: u32 = 1000;
 
 /// How long a `WATCH` without `wait_ms` waits for a change.
 const WAIT_MS_DEFAULT: u32 = 1000;
-/// The upper half of a watch's `limit` that asks for events about the server's stars.
-const WATCH_STARS_FLAG: u32 = 0x5354;
 
 /// What a client may ask for.
 const TYPES: &str = "SET, GET, DELETE, CAS, LIST, STATUS, CREATE, SEAL, ABORT, CAPACITY, WATCH, FAIL_LINK, FIX_LINK, \
-                     FAIL_PROCESS, PUT, STAT, READ, SCAN, DELETE_PREFIX, HOLD, PUT_CHUNK, AUTH";
+                     FAIL_PROCESS, PUT, STAT, READ, SCAN, DELETE_PREFIX, HOLD, PUT_CHUNK, CREATE_FEED, \
+                     DELETE_FEED, ACK_FEED, LIST_FEEDS, AUTH";
 
 /// What servers say to one another; known here only to explain themselves.
 const TYPES_BETWEEN_SERVERS: [&str; 10] =
@@ -86,7 +85,11 @@ fn applied_fields(kind: &str) -> Option<&'static [&'static str]> {
         "DELETE_PREFIX" => &["type", "prefix", "limit", "stars"],
         "HOLD" => &["type", "key", "upload", "release", "request_id"],
         "PUT_CHUNK" => &["type", "key", "upload", "index", "value", "value_b64", "request_id"],
-        "WATCH" => &["type", "prefix", "after", "limit", "wait_ms", "request_id"],
+        "WATCH" => &["type", "prefix", "after", "limit", "wait_ms", "stars", "feed", "request_id"],
+        "CREATE_FEED" => &["type", "star", "feed", "prefix", "age_ms_max", "bytes_max", "consumer"],
+        "DELETE_FEED" => &["type", "star", "feed"],
+        "ACK_FEED" => &["type", "star", "feed", "cursor"],
+        "LIST_FEEDS" => &["type", "star", "request_id"],
         "STATUS" | "CAPACITY" => &["type", "request_id"],
         "CREATE" => &["type", "key", "size", "lock"],
         "SEAL" => &["type", "room", "if_version", "if_absent", "request_id"],
@@ -180,8 +183,38 @@ fn request(kind: &str, fields: &Fields<'_>) -> Result<Request, Failure> {
             let prefix = text_field("prefix", fields.get("prefix"))?.into();
             Ok(ObjectRequest::DeletePrefix { prefix, limit: fields.limit()?, stars: fields.stars()? }.into())
         }
+        "CREATE_FEED" | "DELETE_FEED" | "ACK_FEED" | "LIST_FEEDS" => feed(kind, fields).map(Request::from),
         other => Err(unknown_type(other)),
     }
+}
+
+fn feed(kind: &str, fields: &Fields<'_>) -> Result<ObjectRequest, Failure> {
+    let star = u16::try_from(required_number("star", fields.get("star"))?).map(StarId);
+    let star = star.map_err(|_| bad(r#"field "star" must be the number of a shard"#))?;
+    let action = match kind {
+        "LIST_FEEDS" => return Ok(ObjectRequest::ListFeeds { star, caller: None }),
+        "DELETE_FEED" => FeedAction::Delete,
+        "ACK_FEED" => {
+            let cursor = cursor_field("cursor", fields.get("cursor").ok_or_else(|| missing("cursor"))?)?;
+            let position = cursor.get(star).ok_or_else(|| bad(r#"field "cursor" has no position in this "star""#))?;
+            FeedAction::Acknowledge { cluster: cursor.cluster(), position }
+        }
+        _ => {
+            let default = FeedConfig::new(&text_field("prefix", fields.get("prefix"))?);
+            FeedAction::Create(FeedConfig {
+                age_ms_max: optional_number("age_ms_max", fields.get("age_ms_max"))?.unwrap_or(default.age_ms_max),
+                bytes_max: optional_number("bytes_max", fields.get("bytes_max"))?.unwrap_or(default.bytes_max),
+                consumer: optional_text("consumer", fields.get("consumer"))?,
+                ..default
+            })
+        }
+    };
+    Ok(ObjectRequest::Feed { star, feed: FeedName::new(&text_field("feed", fields.get("feed"))?), action })
+}
+
+fn cursor_field(name: &str, raw: &RawValue) -> Result<Cursor, Failure> {
+    let cursor = string(raw).and_then(|text| text.parse().ok());
+    cursor.ok_or_else(|| wrong(name, "the whole \"next\" of an earlier WATCH", raw))
 }
 
 fn put(fields: &Fields<'_>) -> Result<Request, Failure> {
@@ -321,21 +354,18 @@ impl<'a> Fields<'a> {
     }
 
     fn watch(&self) -> Result<Local, Failure> {
-        let prefix = optional_text("prefix", self.get("prefix"))?.unwrap_or_default();
-        let position = |raw: &RawValue| {
-            let position = text_field("after", Some(raw)).ok().and_then(|text| text.parse().ok());
-            position.ok_or_else(|| wrong("after", "the \"next\" of an earlier answer", raw))
-        };
+        if self.get("feed").is_some() && self.get("prefix").is_some() {
+            return Err(bad(r#"a WATCH takes "prefix" or "feed", not both"#));
+        }
         let wait_ms = optional_number("wait_ms", self.get("wait_ms"))?;
-        let limit = self.limit()?;
-        let wants_service = limit >> 16 == WATCH_STARS_FLAG;
-        Ok(Local::Watch {
-            prefix,
-            after: self.get("after").map(position).transpose()?,
-            limit: if wants_service { limit & 0xffff } else { limit },
+        Ok(Local::Watch(Box::new(WatchRequest {
+            prefix: optional_text("prefix", self.get("prefix"))?.unwrap_or_default(),
+            feed: optional_text("feed", self.get("feed"))?.map(|name| FeedName::new(&name)),
+            after: self.get("after").map(|raw| cursor_field("after", raw)).transpose()?,
+            stars: self.stars()?,
+            limit: self.limit()?,
             wait_ms: wait_ms.map_or(WAIT_MS_DEFAULT, |wait| u32::try_from(wait).unwrap_or(u32::MAX)),
-            wants_service,
-        })
+        })))
     }
 
     fn limit(&self) -> Result<u32, Failure> {

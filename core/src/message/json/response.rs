@@ -9,7 +9,7 @@ use serde_json::value::RawValue;
 use super::framed;
 use crate::{
     error::{ErrorCode, Failure},
-    message::{ManyEntry, Notice, ObjectResponse, Position, ResponseBody},
+    message::{Change, ChangeBatch, ManyEntry, ObjectResponse, ResponseBody},
     object::{ListEntry, ObjectInfo},
     store::Encoding,
 };
@@ -60,7 +60,7 @@ fn write_body_with(
         ResponseBody::Done => write_text(out, r#"{"status":"OK"}"#),
         ResponseBody::Room(place) => write_fields(out, place),
         ResponseBody::Capacity(capacity) => write_fields(out, capacity),
-        ResponseBody::Notices { notices, missed, next } => write_notices(notices, *missed, *next, out),
+        ResponseBody::Changes(batch) => write_changes(batch, out),
         ResponseBody::Object(response) => write(response, value, out, write_own_value),
     }
 }
@@ -74,18 +74,18 @@ fn write_fields(out: &mut Vec<u8>, fields: &impl Serialize) {
     out.remove(start);
 }
 
-fn write_notices(notices: &[Notice], missed: bool, next: Position, out: &mut Vec<u8>) {
+fn write_changes(ChangeBatch { changes, missed, next }: &ChangeBatch, out: &mut Vec<u8>) {
     write_text(out, r#"{"status":"OK","notices":["#);
-    for (index, Notice { key, version, value_bytes }) in notices.iter().enumerate() {
+    for (index, Change { key, version, value_bytes, time_ms, .. }) in changes.iter().enumerate() {
         write_text(out, if index > 0 { r#",{"key":"# } else { r#"{"key":"# });
         write_json(out, key);
-        write_text(out, &format!(r#","version":{version}"#));
+        write_text(out, &format!(r#","version":{version},"time_ms":{time_ms}"#));
         match value_bytes {
             Some(bytes) => write_text(out, &format!(r#","size":{bytes}}}"#)),
             None => write_text(out, r#","deleted":true}"#),
         }
     }
-    write_text(out, &format!(r#"],"missed":{missed},"next":"{next}"}}"#));
+    write_text(out, &format!(r#"],"missed":{},"next":"{next}"}}"#, !missed.is_empty()));
 }
 
 fn write_value(encoding: Encoding, value: &[u8], out: &mut Vec<u8>) {
@@ -160,6 +160,10 @@ fn write(response: &ObjectResponse, value: &[u8], out: &mut Vec<u8>, write_value
         ObjectResponse::Deleted { count, more } => write_text(out, &format!(r#""deleted":{count},"more":{more}"#)),
         ObjectResponse::Time(time) => write_text(out, &format!(r#""now_ms":{}"#, time.now_ms)),
         ObjectResponse::Scrub(scrub) => write_text(out, &format!(r#""differences":{}"#, scrub.differences)),
+        ObjectResponse::Feeds(feeds) => {
+            write_text(out, r#""feeds":"#);
+            write_json(out, feeds);
+        }
     }
     out.push(b'}');
 }
@@ -206,7 +210,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::ids::Version;
+    use crate::ids::{StarId, Version};
 
     fn answer(body: &ResponseBody, value: &[u8]) -> Value {
         let mut out = b"before".to_vec();
@@ -249,14 +253,20 @@ mod tests {
 
     #[test]
     fn answers_about_a_store_have_the_documented_forms() {
-        use crate::message::{Capacity, RoomPlace};
+        use crate::message::{Capacity, Cursor, RoomPlace};
         let room = RoomPlace { room: 3, value_at: 8256, pages_at: 8192, pages_bytes: 69_632 };
-        let notice = |key: &str, value_bytes| Notice { key: key.into(), version: Version(2), value_bytes };
-        let notices = ResponseBody::Notices {
-            notices: vec![notice("a\"", Some(5)), notice("b", None)],
-            missed: true,
-            next: Position { life: 17, number: 4 },
+        let change = |key: &str, value_bytes| Change {
+            key: key.into(),
+            version: Version(2),
+            value_bytes,
+            time_ms: 9,
+            ..Change::default()
         };
+        let notices = ResponseBody::Changes(Box::new(ChangeBatch {
+            changes: vec![change("a\"", Some(5)), change("b", None)],
+            missed: vec![StarId(1)],
+            next: Cursor::new(17),
+        }));
         for (body, expected) in [
             (ResponseBody::Done, json!({"status": "OK"})),
             (
@@ -270,8 +280,9 @@ mod tests {
             ),
             (
                 notices,
-                json!({"status": "OK", "missed": true, "next": "17-4", "notices": [
-                    {"key": "a\"", "version": 2, "size": 5}, {"key": "b", "version": 2, "deleted": true}]}),
+                json!({"status": "OK", "missed": true, "next": Cursor::new(17).to_string(), "notices": [
+                    {"key": "a\"", "version": 2, "time_ms": 9, "size": 5},
+                    {"key": "b", "version": 2, "time_ms": 9, "deleted": true}]}),
             ),
         ] {
             assert_eq!(answer(&body, b""), expected);

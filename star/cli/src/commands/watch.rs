@@ -3,7 +3,7 @@
 use clap::Args;
 use serde_json::json;
 use star::{Event, StarClient};
-use star_core::message::Notice;
+use star_core::message::Change;
 
 use crate::{
     args::{ConnectArgs, GlobalArgs},
@@ -66,7 +66,7 @@ async fn watch(global: &GlobalArgs, args: &WatchArgs, client: &StarClient) -> Cl
     Ok(Exit::Done)
 }
 
-fn print(global: &GlobalArgs, Notice { key, version, value_bytes }: &Notice) -> std::io::Result<()> {
+fn print(global: &GlobalArgs, Change { key, version, value_bytes, .. }: &Change) -> std::io::Result<()> {
     let field = output::key_field(key);
     match value_bytes {
         Some(bytes) if global.json => output::json_line(&json!({"key": key, "version": version, "size": bytes})),

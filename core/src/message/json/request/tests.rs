@@ -179,13 +179,9 @@ fn faults_are_told_from_requests() {
 
 #[test]
 fn questions_about_a_store_are_understood() {
-    let watch = |after: Option<&str>, limit, wait_ms| Local::Watch {
-        prefix: "a/".into(),
-        after: after.map(|text| text.parse().unwrap()),
-        limit,
-        wait_ms,
-        wants_service: false,
-    };
+    let watch = |request| Local::Watch(Box::new(request));
+    let default = WatchRequest { limit: LIST_LIMIT_DEFAULT, wait_ms: WAIT_MS_DEFAULT, ..WatchRequest::default() };
+    let resumed = format!(r#"{{"type":"WATCH","after":"{}","limit":2,"wait_ms":0}}"#, Cursor::new(17));
     for (text, wanted) in [
         (
             r#"{"type":"CREATE","key":"k","size":16777216,"lock":7}"#,
@@ -197,11 +193,11 @@ fn questions_about_a_store_are_understood() {
         ),
         (r#"{"type":"ABORT","room":9}"#, Local::Abort { room: 9 }),
         (r#"{"type":"CAPACITY"}"#, Local::Capacity),
-        (r#"{"type":"WATCH","prefix":"a/"}"#, watch(None, LIST_LIMIT_DEFAULT, WAIT_MS_DEFAULT)),
-        (r#"{"type":"WATCH","prefix":"a/","after":"17-4","limit":2,"wait_ms":0}"#, watch(Some("17-4"), 2, 0)),
+        (r#"{"type":"WATCH","prefix":"a/"}"#, watch(WatchRequest { prefix: "a/".into(), ..default.clone() })),
+        (&resumed, watch(WatchRequest { after: Some(Cursor::new(17)), limit: 2, wait_ms: 0, ..default.clone() })),
         (
-            r#"{"type":"WATCH","limit":1398014052,"wait_ms":0}"#,
-            Local::Watch { prefix: "".into(), after: None, limit: 100, wait_ms: 0, wants_service: true },
+            r#"{"type":"WATCH","feed":"f","stars":[3]}"#,
+            watch(WatchRequest { feed: Some(FeedName::new("f")), stars: vec![StarId(3)], ..default }),
         ),
     ] {
         assert_eq!(asked(text.as_bytes()), Ok(Asked::Local(wanted)), "{text}");
@@ -212,6 +208,12 @@ fn questions_about_a_store_are_understood() {
         (r#"{"type":"CREATE","key":"k","size":1}"#, "lock"),
         (r#"{"type":"CREATE","size":1,"lock":7}"#, "key"),
         (r#"{"type":"SEAL"}"#, "room"),
+        (r#"{"type":"WATCH","after":"17-4"}"#, "after"),
+        (r#"{"type":"WATCH","prefix":"a","feed":"f"}"#, "feed"),
+        (r#"{"type":"CREATE_FEED","feed":"f","prefix":""}"#, "star"),
+        (r#"{"type":"CREATE_FEED","feed":"f","star":0}"#, "prefix"),
+        (r#"{"type":"DELETE_FEED","feed":"f","star":65536}"#, "star"),
+        (r#"{"type":"ACK_FEED","feed":"f","star":0,"cursor":"c1"}"#, "cursor"),
         (r#"{"type":"ABORT","room":"9"}"#, "room"),
         (r#"{"type":"WATCH","after":"17"}"#, "after"),
         (r#"{"type":"WATCH","limit":0}"#, "limit"),
