@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::{KeyError, Verb};
+use crate::object::is_secret;
 
 const SCHEME: &str = "star://";
 
@@ -31,10 +32,10 @@ pub struct Rights {
 }
 
 impl Rights {
-    /// Returns whether this key may be read. For a prefix: whether all keys under it may.
+    /// Returns whether this key may be read. For a prefix: whether all keys under it may, except for [secrets](is_secret).
     #[inline]
     pub fn may_read(&self, key: &str) -> bool {
-        self.may_write(key) || self.read.iter().any(|prefix| key.starts_with(prefix))
+        self.admin || !is_secret(key) && (self.may_write(key) || self.read.iter().any(|prefix| key.starts_with(prefix)))
     }
 
     /// Returns whether this key may be written. For a prefix: whether all keys under it may.
@@ -53,13 +54,12 @@ impl Rights {
     #[inline]
     pub fn allows(&self, verb: Verb, key: &str) -> bool {
         let covers = |prefixes: &[String]| prefixes.iter().any(|prefix| key.starts_with(prefix));
-        self.may_write(key)
-            || match verb {
-                Verb::Read | Verb::List => covers(&self.read),
-                Verb::Add => covers(&self.add) || covers(&self.put),
-                Verb::Overwrite => covers(&self.put),
-                Verb::Delete => covers(&self.delete),
-            }
+        match verb {
+            Verb::Read | Verb::List => self.may_read(key),
+            Verb::Add => self.may_write(key) || covers(&self.add) || covers(&self.put),
+            Verb::Overwrite => self.may_write(key) || covers(&self.put),
+            Verb::Delete => self.may_write(key) || covers(&self.delete),
+        }
     }
 
     /// Returns whether anything is allowed on some key under `prefix`.

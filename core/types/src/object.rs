@@ -32,6 +32,15 @@ use crate::{
 /// to the objects under a prefix continue with that prefix, so that a backup of the prefix finds them.
 pub const SYSTEM_PREFIX: &str = "\u{10FFFF}s7Jd2QpWx9UeA4nVk5ChTw";
 
+/// Begins the system keys whose values only an admin may read.
+pub const SECRET_PREFIX: &str = "\u{10FFFF}s7Jd2QpWx9UeA4nVk5ChTw#secret/";
+
+/// Returns whether a key begins with [`SECRET_PREFIX`].
+#[inline]
+pub fn is_secret(key: &str) -> bool {
+    is_system(key) && key[SYSTEM_PREFIX.len()..].starts_with(&SECRET_PREFIX[SYSTEM_PREFIX.len()..])
+}
+
 /// Returns whether a key begins with [`SYSTEM_PREFIX`].
 #[inline]
 pub fn is_system(key: &str) -> bool {

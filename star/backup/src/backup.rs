@@ -8,10 +8,11 @@ mod replaced;
 use std::{io::Write, time::Duration};
 
 use futures_util::future::{join_all, try_join_all};
-use star_client::{ClientError, ErrorCode, ListEntry, StarClient};
+use star_client::{ClientError, Condition, ErrorCode, ListEntry, StarClient};
 use star_core::{
     ClusterState, Key, StarId,
     message::{ListRequest, ObjectResponse, ResponseBody},
+    object::{SYSTEM_PREFIX, is_secret},
     planted::is_planted,
 };
 use star_s3::restore::{is_match, is_selected, record_prefixes};
@@ -20,6 +21,16 @@ use tokio::task::JoinHandle;
 use self::copier::{Copier, Sink};
 pub use self::replaced::{Loss, Replaced};
 use crate::{Error, Flaw, cluster_state};
+
+/// Removes the secrets from a page, unless the client may read them. A backup has what its key may read.
+pub(crate) async fn remove_forbidden_secrets(client: &StarClient, page: &mut Vec<ListEntry>) {
+    // Only an admin may delete this key, which never exists. A read would not tell, because it may use shared memory.
+    if page.iter().any(|entry| is_secret(&entry.key))
+        && client.delete(SYSTEM_PREFIX, Condition::Always).await.is_err_and(|it| it.has_code(ErrorCode::Forbidden))
+    {
+        page.retain(|entry| !is_secret(&entry.key));
+    }
+}
 
 /// The settings of a backup.
 #[derive(Clone, Debug)]
@@ -147,6 +158,7 @@ async fn copy_all<W: Write + Send + 'static>(
                 Ok(None) => break,
             };
             page.retain(|entry| is_selected(&entry.key, &options.prefix));
+            remove_forbidden_secrets(client, &mut page).await;
             copier.summary.has_matches |= page.iter().any(|entry| is_match(&entry.key, &options.prefix));
             copier.copy_page(&page).await?;
         }

@@ -34,6 +34,7 @@ use crate::{
         store::StoreArgs,
         up::UpArgs,
         watch::WatchArgs,
+        webhook::WebhookArgs,
     },
 };
 
@@ -99,6 +100,8 @@ pub(crate) enum Command {
     Keys(KeysArgs),
     /// Create or change the buckets and keys that a file describes
     Apply(ApplyArgs),
+    /// Name the receivers of the buckets' notifications
+    Webhook(WebhookArgs),
     /// Store an object
     #[command(visible_alias = "put")]
     Set(SetArgs),

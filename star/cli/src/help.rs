@@ -18,8 +18,8 @@ const GROUPS: [Group; 5] = [
     Group {
         heading: "Administration",
         commands: &[
-            "status", "scrub", "server", "disk", "index", "keys", "apply", "config", "backup", "restore", "repo",
-            "store",
+            "status", "scrub", "server", "disk", "index", "keys", "webhook", "apply", "config", "backup", "restore",
+            "repo", "store",
         ],
     },
     Group { heading: "Help", commands: &["completions", "man", "help"] },

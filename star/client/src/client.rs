@@ -651,6 +651,11 @@ impl StarClient {
         if bytes < PAGE_BYTES_MAX { bytes } else { bytes - bytes % PAGE_BYTES_MAX }
     }
 
+    /// Returns the shard of a key, which selects its position in a [`Cursor`].
+    pub fn star_of(&self, key: &str) -> Result<star_core::StarId, ClientError> {
+        Ok(Key::new(key).star(self.router.servers().star_count()?))
+    }
+
     /// Returns `name` with a dot and a number that put it into the star (shard) of `key`. The two objects can then share chunks.
     pub fn colocated_key(&self, name: String, key: &str) -> Result<String, ClientError> {
         let stars = self.router.servers().star_count()?;

@@ -19,7 +19,7 @@ use crate::{
     key_policy,
     lifecycle::rules,
     policy::{Action, Attempt, Fact, Policy, Subject},
-    store::{Object, remove_receipt},
+    store::{Cause, Object, remove_receipt},
 };
 
 /// 2026-01-01 at midnight.
@@ -136,12 +136,16 @@ pub fn attribute(input: &[u8]) -> bool {
     let mut object = Object::new("key", info);
     assert!(object.parts().iter().all(|part| part.start <= part.end));
     assert_eq!(object.options().attributes.metadata.len(), 1);
-    // Only the receipt is removed, whatever the tags and headers contain. Without parts, its length changes nothing else.
+    // Only the receipt and the cause are removed, whatever the tags and headers contain. Without parts, their length changes nothing else.
     object.meta.parts.clear();
     object.meta.receipt = None;
+    object.meta.cause = Cause::Put;
     let expected = object.options().attributes;
-    for receipt in [None, Some("0a".to_owned())] {
-        object.meta.receipt = receipt;
+    for (receipt, cause) in
+        [(None, Cause::Put), (None, Cause::Copy), (Some("0a"), Cause::Put), (Some("0a"), Cause::Copy)]
+    {
+        object.meta.receipt = receipt.map(str::to_owned);
+        object.meta.cause = cause;
         let mut attributes = object.options().attributes;
         remove_receipt(&mut attributes);
         assert_eq!(attributes, expected);

@@ -30,6 +30,7 @@ pub mod http_server;
 pub mod import;
 pub mod key_policy;
 mod lifecycle;
+pub mod notify;
 mod policy;
 pub mod remote;
 pub mod restore;

@@ -3,7 +3,7 @@
 //! A [`Client`] can send only GET and HEAD. Only a [`Writer`] changes anything. Both must be used inside a tokio `LocalSet`.
 
 mod client;
-mod pool;
+pub(crate) mod pool;
 mod upload;
 mod writer;
 

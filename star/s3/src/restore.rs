@@ -26,6 +26,7 @@ pub use self::{
 pub use crate::store::remove_receipt;
 use crate::{
     error::S3Error,
+    notify::feeds::coordination_key,
     store::{
         Bucket, Entry, Name, Newest, Object, Position, Records, SavedObject, SavedVersion, Store, check_bucket_name,
         entries_of, is_changed_since, is_obsolete,
@@ -70,11 +71,16 @@ pub fn last_backup_prefix() -> String {
     [SYSTEM_PREFIX, "#backup/"].concat()
 }
 
+/// Returns whether a key records what this cluster does: its backups, or the delivery of notifications.
+fn is_about_cluster(key: &str) -> bool {
+    key.starts_with(SYSTEM_PREFIX) && (key.starts_with(&last_backup_prefix()) || key.starts_with(&coordination_key("")))
+}
+
 /// Describes a key.
 pub fn classify(key: &str) -> KeyInfo {
     let Some(record) = Records::parse(key) else {
         let role = match key {
-            _ if is_obsolete(key) || key.starts_with(&last_backup_prefix()) => Role::Transient,
+            _ if is_obsolete(key) || is_about_cluster(key) => Role::Transient,
             _ if key.starts_with(SYSTEM_PREFIX) => Role::Data,
             _ => Role::Object,
         };
@@ -94,8 +100,8 @@ pub fn classify(key: &str) -> KeyInfo {
 
 /// Returns whether a key belongs to the objects under `prefix`. Unfinished uploads belong only to whole buckets.
 pub fn is_selected(key: &str, prefix: &str) -> bool {
-    // Every run changes that record, which would also make an empty cluster seem to have objects.
-    if key.starts_with(SYSTEM_PREFIX) && key.starts_with(&last_backup_prefix()) {
+    // These change all the time, and would also make an empty cluster seem to have objects.
+    if is_about_cluster(key) {
         return false;
     }
     let KeyInfo { role, bucket, object } = classify(key);

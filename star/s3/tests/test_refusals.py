@@ -30,7 +30,6 @@ def assert_names(answer: Response, feature: str) -> None:
         "inventory",
         "logging",
         "metrics",
-        "notification",
         "replication",
         "requestPayment",
         "website",

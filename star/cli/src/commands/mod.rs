@@ -27,6 +27,7 @@ pub(crate) mod status;
 pub(crate) mod store;
 pub(crate) mod up;
 pub(crate) mod watch;
+pub(crate) mod webhook;
 
 use crate::{
     command_line::{Cli, Command},
@@ -58,6 +59,7 @@ pub(crate) fn run(cli: Cli) -> CliResult {
         Command::Cp(args) => copy::cp(&global, &args),
         Command::Sync(args) => copy::sync(&global, &args),
         Command::Watch(args) => watch::run(&global, &args),
+        Command::Webhook(args) => webhook::run(&global, &args),
         Command::Cache(args) => cache::run(&global, &args),
         Command::Model(args) => model::run(&global, &args),
         Command::Status(args) => status::run(&global, &args),

@@ -2,7 +2,7 @@
 
 mod admin_key;
 mod args;
-mod buckets;
+pub(super) mod buckets;
 mod cluster;
 mod cluster_keys;
 pub(crate) mod deny_rules;

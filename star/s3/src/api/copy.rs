@@ -21,7 +21,7 @@ use crate::{
         xml::Element,
     },
     policy::Action,
-    store::{Found, Name, Object},
+    store::{Cause, Found, Name, Object},
 };
 
 pub(super) const SOURCE: &str = "x-amz-copy-source";
@@ -133,6 +133,7 @@ async fn prepare(call: &Call, target: &Target, copy: &mut Object) -> Result<(Fou
 
 pub(super) async fn object(call: &Rc<Call>, target: &Target) -> Result<Response> {
     let mut copy = headers::new_object(&call.request, &target.bucket, call.store().cluster.time().await?.reached_ms)?;
+    copy.meta.cause = Cause::Copy;
     copy.meta.receipt = receipt(call, target, &copy);
     let prepared = Box::pin(prepare(call, target, &mut copy)).await;
     // An earlier attempt may be why that has failed: it may have filled the quota, or replaced its own source.

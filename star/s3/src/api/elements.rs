@@ -6,14 +6,17 @@ use crate::{
 };
 
 /// The elements of features that Star lacks, which get `NotImplemented` in place of `MalformedXML`.
-const UNSUPPORTED: [&str; 8] = [
+const UNSUPPORTED: [&str; 11] = [
     "Bucket",
+    "CloudFunctionConfiguration",
     "DefaultEventHold",
     "EmailAddress",
+    "EventBridgeConfiguration",
     "EventHold",
     "EventHoldDuration",
     "Location",
     "NoncurrentVersionTransition",
+    "TopicConfiguration",
     "Transition",
 ];
 
@@ -45,6 +48,12 @@ fn children(operation: &str, parent: &str) -> &'static str {
 
         ("PutBucketCors", "") => "CORSRule*",
         (_, "CORSRule") => "AllowedHeader* AllowedMethod* AllowedOrigin* ExposeHeader* ID MaxAgeSeconds",
+
+        ("PutBucketNotificationConfiguration", "") => "QueueConfiguration*",
+        (_, "QueueConfiguration") => "Id Queue Event* Filter",
+        ("PutBucketNotificationConfiguration", "Filter") => "S3Key",
+        (_, "S3Key") => "FilterRule*",
+        (_, "FilterRule") => "Name Value",
 
         ("PutBucketLifecycleConfiguration", "") => "Rule*",
         ("PutBucketLifecycleConfiguration", "Rule") => {

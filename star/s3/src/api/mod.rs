@@ -16,6 +16,7 @@ mod lifecycle;
 mod list;
 mod lock;
 mod multipart;
+mod notification;
 mod operation;
 mod policy;
 mod post;

@@ -21,7 +21,7 @@ use crate::{
         text::{hex, iso_time},
         xml::Element,
     },
-    store::{Completed, EqualParts, Object, Part, Upload, UploadState},
+    store::{Cause, Completed, EqualParts, Object, Part, Upload, UploadState},
 };
 
 pub(super) const PARTS_PER_PAGE: u64 = 1000;
@@ -209,6 +209,7 @@ async fn join_parts(
     let mut object = describe(&call.request, upload, &parts)?;
     object.meta.etag = object_etag(named);
     object.meta.receipt = receipt;
+    object.meta.cause = Cause::Parts;
 
     let _memory = call.worker.shared.buffers.reserve(object.info.size).await?;
     let sources: Vec<_> = parts.into_iter().map(|part| (part.key, part.object.info.version)).collect();

@@ -46,6 +46,8 @@ fn on_bucket(request: &Request, method: &str, subresource: &str) -> &'static str
         ("PUT", "lifecycle") => "PutBucketLifecycleConfiguration",
         ("DELETE", "lifecycle") => "DeleteBucketLifecycle",
         ("GET", "location") => "GetBucketLocation",
+        ("GET", "notification") => "GetBucketNotificationConfiguration",
+        ("PUT", "notification") => "PutBucketNotificationConfiguration",
         ("GET", "object-lock") => "GetObjectLockConfiguration",
         ("PUT", "object-lock") => "PutObjectLockConfiguration",
         ("GET", "ownershipControls") => "GetBucketOwnershipControls",

@@ -29,7 +29,7 @@ use crate::{
     },
     policy::Action,
     server::Worker,
-    store::{Name, Object, STORED_HEADERS},
+    store::{Cause, Name, Object, STORED_HEADERS},
 };
 
 pub(super) async fn upload(
@@ -118,6 +118,7 @@ pub(super) async fn upload(
     if let Some(name) = late {
         return Err(malformed(&format!("the field {name:?} follows the file, which must be the last")));
     }
+    object.meta.cause = Cause::Post;
     let staged = sink.finish(&[], &mut object).await?;
     let conditions = Preconditions { is_add_only: target.is_add_only, ..Preconditions::default() };
     call.store().objects().put(&target.name, &staged, &mut object, conditions).await?;

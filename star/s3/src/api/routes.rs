@@ -5,8 +5,8 @@ use std::rc::Rc;
 use futures_util::{FutureExt, future::LocalBoxFuture};
 
 use super::{
-    Call, acl, buckets, copy, cors, delete, get, inputs, lifecycle, list, lock, multipart, policy, public_access, put,
-    quota, tagging,
+    Call, acl, buckets, copy, cors, delete, get, inputs, lifecycle, list, lock, multipart, notification, policy,
+    public_access, put, quota, tagging,
 };
 use crate::{
     body::Source,
@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// The query parameters that select an operation.
-pub(crate) const SUBRESOURCES: [&str; 21] = [
+pub(crate) const SUBRESOURCES: [&str; 22] = [
     "acl",
     "attributes",
     "cors",
@@ -26,6 +26,7 @@ pub(crate) const SUBRESOURCES: [&str; 21] = [
     "legal-hold",
     "lifecycle",
     "location",
+    "notification",
     "object-lock",
     "ownershipControls",
     "policy",
@@ -79,6 +80,8 @@ fn bucket_action(operation: Operation<'_>) -> Option<Action> {
         ("GET", "lifecycle") => Action::GetLifecycleConfiguration,
         ("PUT" | "DELETE", "lifecycle") => Action::PutLifecycleConfiguration,
         ("GET", "location") => Action::GetBucketLocation,
+        ("GET", "notification") => Action::GetBucketNotification,
+        ("PUT", "notification") => Action::PutBucketNotification,
         ("GET", "object-lock") => Action::GetBucketObjectLockConfiguration,
         ("PUT", "object-lock") => Action::PutBucketObjectLockConfiguration,
         ("GET", "ownershipControls") => Action::GetBucketOwnershipControls,
@@ -135,6 +138,8 @@ async fn on_bucket(call: &Call, operation: Operation<'_>, source: &mut Source) -
         ("GET", "lifecycle") => lifecycle::get(bucket),
         ("PUT", "lifecycle") => lifecycle::set(call, call.read_xml(source).await?).await,
         ("DELETE", "lifecycle") => call.configure(|bucket| bucket.lifecycle = None).await.map(deleted),
+        ("GET", "notification") => Ok(notification::get(bucket)),
+        ("PUT", "notification") => notification::set(call, bucket, &call.read_xml(source).await?).await,
         ("GET", "object-lock") => lock::configuration(bucket),
         ("PUT", "object-lock") => lock::configure(call, &call.read_xml(source).await?).await,
         ("GET", "acl") => Ok(acl::describe(bucket, bucket.access.acl)),

@@ -111,6 +111,7 @@ actions! {
         GetBucketAcl: READ,
         GetBucketCORS: READ,
         GetBucketLocation: Right::Any,
+        GetBucketNotification: READ,
         GetBucketObjectLockConfiguration: Right::Any,
         GetBucketOwnershipControls: READ,
         GetBucketPolicy: READ,
@@ -127,6 +128,7 @@ actions! {
         ListBucketVersions: Right::List,
         PutBucketAcl: Right::Manage,
         PutBucketCORS: Right::Configure,
+        PutBucketNotification: Right::Manage,
         PutBucketObjectLockConfiguration: Right::Manage,
         PutBucketOwnershipControls: Right::Manage,
         PutBucketPolicy: Right::Manage,
@@ -206,6 +208,7 @@ impl Action {
                 | Self::DeleteBucketPolicy
                 | Self::ListAllMyBuckets
                 | Self::PutBucketAcl
+                | Self::PutBucketNotification
                 | Self::PutBucketOwnershipControls
                 | Self::PutBucketPolicy
                 | Self::PutBucketPublicAccessBlock
@@ -275,7 +278,7 @@ const LACKING: &str = "
     GetAccessGrantsInstanceResourcePolicy GetAccessGrantsLocation GetAccessPoint GetAccessPointConfigurationForObjectLambda
     GetAccessPointForObjectLambda GetAccessPointPolicy GetAccessPointPolicyForObjectLambda GetAccessPointPolicyStatus
     GetAccessPointPolicyStatusForObjectLambda GetAccountPublicAccessBlock GetAnalyticsConfiguration GetBucketAbac GetBucketLogging
-    GetBucketMetadataTableConfiguration GetBucketNotification GetBucketQOS GetBucketRequestPayment GetBucketWebsite GetDataAccess
+    GetBucketMetadataTableConfiguration GetBucketQOS GetBucketRequestPayment GetBucketWebsite GetDataAccess
     GetIntelligentTieringConfiguration GetInventoryConfiguration GetJobTagging GetMetricsConfiguration GetMultiRegionAccessPoint
     GetMultiRegionAccessPointPolicy GetMultiRegionAccessPointPolicyStatus GetMultiRegionAccessPointRoutes GetObjectAnnotation
     GetObjectTorrent GetObjectVersionAnnotationForReplication GetObjectVersionForReplication GetObjectVersionTorrent
@@ -286,7 +289,7 @@ const LACKING: &str = "
     ObjectOwnerOverrideToBucketOwner PauseReplication PutAccelerateConfiguration PutAccessGrantsInstanceResourcePolicy
     PutAccessPointConfigurationForObjectLambda PutAccessPointPolicy PutAccessPointPolicyForObjectLambda
     PutAccessPointPublicAccessBlock PutAccountPublicAccessBlock PutAnalyticsConfiguration PutBucketAbac PutBucketLogging
-    PutBucketNotification PutBucketQOS PutBucketRequestPayment PutBucketWebsite PutIntelligentTieringConfiguration
+    PutBucketQOS PutBucketRequestPayment PutBucketWebsite PutIntelligentTieringConfiguration
     PutInventoryConfiguration PutJobTagging PutMetricsConfiguration PutMultiRegionAccessPointPolicy PutObjectAnnotation
     PutObjectFanOut PutReplicationConfiguration PutStorageLensConfiguration PutStorageLensConfigurationTagging ReplicateDelete
     ReplicateObject ReplicateObjectAnnotation ReplicateTags ResetBucketReplicationState RestoreObject

@@ -214,7 +214,7 @@ fn a_statement_about_actions_that_cannot_apply_has_no_effect() {
     for changes in [
         json!({"Action": ["s3:ListAllMyBuckets", "s3:PutBucketPolicy"], "Resource": "arn:aws:s3:::*"}),
         json!({"Action": ["s3:ListenBucketNotification", "s3:HeadBucket"], "Resource": "arn:aws:s3:::b"}),
-        json!({"Action": ["s3:GetBucketNotification", "s3:GetObject"], "Resource": "arn:aws:s3:::b"}),
+        json!({"Action": ["s3:GetBucketQOS", "s3:GetObject"], "Resource": "arn:aws:s3:::b"}),
         json!({"Effect": "Deny", "Action": "s3:replicate*", "Condition": {"Bool": {"aws:ViaAWSService": true}}}),
     ] {
         let policy = policy(&statement(&changes)).unwrap();

@@ -61,7 +61,7 @@ impl Drop for Connection {
 
 type Idle = Rc<RefCell<Vec<Connection>>>;
 
-pub(super) struct Pool {
+pub(crate) struct Pool {
     tls: Option<TlsConnector>,
     /// How long a request may make no progress.
     timeout: Duration,
@@ -79,11 +79,11 @@ fn silent(duration: Duration) -> RequestError {
 }
 
 impl Pool {
-    pub(super) fn new(tls: Option<TlsConnector>, timeout: Duration) -> Self {
+    pub(crate) fn new(tls: Option<TlsConnector>, timeout: Duration) -> Self {
         Self { tls, timeout, idle: Idle::default(), has_connected: Cell::new(false), has_responded: Cell::new(false) }
     }
 
-    pub(super) async fn send(
+    pub(crate) async fn send(
         &self,
         method: &Method,
         host: &Authority,
@@ -202,7 +202,7 @@ impl Drop for Response {
 
 /// Returns a connector that trusts the system's CAs, and the certificates in a PEM file.
 #[allow(deprecated, reason = "the provider with a post-quantum key exchange, aws-lc, takes minutes to compile")]
-pub(super) fn connector(ca_file: Option<&Path>) -> Result<TlsConnector, RequestError> {
+pub(crate) fn connector(ca_file: Option<&Path>) -> Result<TlsConnector, RequestError> {
     let pinned = ca_file.map(read).transpose()?.unwrap_or_default();
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs.into_iter().chain(pinned.clone()));

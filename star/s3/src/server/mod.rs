@@ -17,13 +17,13 @@ use std::{
 };
 
 use futures_util::future::try_join_all;
-use star_client::{ClientError, Options, Spool};
+use star_client::{ClientError, Options, Spool, StarClient};
 use star_core::memory::{self, Consumer};
 use tokio::{
     runtime::{Builder, Handle},
-    sync::{mpsc, watch},
+    sync::{mpsc, oneshot, watch},
     task::{LocalSet, spawn_local},
-    time::timeout,
+    time::{sleep, timeout},
 };
 use tracing::error;
 
@@ -34,13 +34,15 @@ use self::{
     worker::Accepted,
 };
 use crate::{
-    Keys, Settings, access_log::audit, api::cors, guards, http::xml::Element, http_server::Acceptor, lifecycle,
+    Keys, Settings, access_log::audit, api::cors, guards, http::xml::Element, http_server::Acceptor, lifecycle, notify,
     store::Ledger,
 };
 
 const AUTOMATIC_THREADS_MAX: usize = 8;
 /// For each thread: those that write temporary files, and resolve names.
 const BLOCKING_THREADS_MAX: usize = 4;
+/// For the names of webhooks. One whose lookups hang must leave threads for the others.
+const RESOLVER_THREADS_MAX: usize = 256;
 const RESPOND_WITHIN: Duration = Duration::from_secs(1);
 
 /// Beyond a base, the memory budget allows one connection for each so many bytes. That includes its buffers in the kernel.
@@ -139,6 +141,8 @@ impl Gateway {
         // Workers end when these are dropped, which after an error happens before `gateway` waits for them.
         let mut workers = Vec::new();
         let (report, reports) = std::sync::mpsc::channel();
+        let (start_notifier, notifier_started) = oneshot::channel();
+        let mut start_notifier = Some(start_notifier);
         for index in 0..shared.settings.threads {
             let (sender, accepted) = mpsc::unbounded_channel();
             workers.push(sender);
@@ -146,12 +150,13 @@ impl Gateway {
             let addrs = addrs.to_vec();
             let options = options.clone();
             let report = report.clone();
-            gateway.spawn(format!("s3-{index}"), async move || {
+            let start_notifier = start_notifier.take();
+            gateway.spawn(format!("s3-{index}"), BLOCKING_THREADS_MAX, async move || {
                 let worker = Worker::connect(shared, &addrs, options).await;
                 report.send(worker.as_ref().err().cloned()).ok();
                 drop(report);
                 let Ok(worker) = worker else { return };
-                if index == 0 {
+                if let Some(start_notifier) = start_notifier {
                     if let Some(metrics) = worker.shared.settings.metrics.clone() {
                         spawn_local(metrics.keep_history());
                     }
@@ -160,7 +165,16 @@ impl Gateway {
                         let expire = lifecycle::scan::run(&worker.store, worker.shared.settings.lifecycle_day);
                         let repair = guards::keep_repaired(&worker.store);
                         let quotas = worker.store.quotas();
-                        tokio::join!(Box::pin(repair), Box::pin(expire), Box::pin(quotas.keep_measuring()));
+                        let notify = async {
+                            notify::service::wait_until_used(&worker.store.cluster.client).await;
+                            start_notifier.send(()).ok();
+                        };
+                        tokio::join!(
+                            Box::pin(repair),
+                            Box::pin(expire),
+                            Box::pin(quotas.keep_measuring()),
+                            Box::pin(notify)
+                        );
                     });
                 }
                 worker.run(accepted).await;
@@ -170,19 +184,55 @@ impl Gateway {
         if let Some(error) = reports.iter().flatten().next() {
             return Err(error.into());
         }
+        gateway.spawn_notifier(addrs.to_vec(), options.clone(), notifier_started)?;
         listener.set_nonblocking(true)?;
-        gateway.spawn("s3-accept".to_owned(), async move || match tokio::net::TcpListener::from_std(listener) {
-            Ok(listener) => tokio::select! {
-                () = accept(listener, workers) => {}
-                () = shared.stopping() => {}
-            },
-            Err(error) => error!(%error, "the gateway cannot listen"),
+        gateway.spawn("s3-accept".to_owned(), BLOCKING_THREADS_MAX, async move || {
+            match tokio::net::TcpListener::from_std(listener) {
+                Ok(listener) => tokio::select! {
+                    () = accept(listener, workers) => {}
+                    () = shared.stopping() => {}
+                },
+                Err(error) => error!(%error, "the gateway cannot listen"),
+            }
         })?;
         Ok(gateway)
     }
 
-    fn spawn(&mut self, name: String, work: impl AsyncFnOnce() + Send + 'static) -> io::Result<()> {
-        let runtime = Builder::new_current_thread().max_blocking_threads(BLOCKING_THREADS_MAX).enable_all().build()?;
+    /// Starts the thread that delivers notifications, so that they delay no request. It connects once `started` has a value.
+    fn spawn_notifier(
+        &mut self,
+        addrs: Vec<String>,
+        options: Options,
+        started: oneshot::Receiver<()>,
+    ) -> io::Result<()> {
+        let shared = Arc::clone(&self.shared);
+        self.spawn("s3-notify".to_owned(), RESOLVER_THREADS_MAX, async move || {
+            let connect = async {
+                started.await.ok()?;
+                loop {
+                    match StarClient::connect(&addrs, options.clone()).await {
+                        Ok(client) => return Some(client),
+                        Err(_) => sleep(RETRY_AFTER).await,
+                    }
+                }
+            };
+            let client = tokio::select! {
+                client = Box::pin(connect) => client,
+                () = shared.stopping() => None,
+            };
+            if let Some(client) = client {
+                Box::pin(notify::service::run(client, &shared.settings.region, shared.stopping())).await;
+            }
+        })
+    }
+
+    fn spawn(
+        &mut self,
+        name: String,
+        blocking_threads: usize,
+        work: impl AsyncFnOnce() + Send + 'static,
+    ) -> io::Result<()> {
+        let runtime = Builder::new_current_thread().max_blocking_threads(blocking_threads).enable_all().build()?;
         self.runtimes.push(runtime.handle().clone());
         self.threads.push(thread::Builder::new().name(name).spawn(move || LocalSet::new().block_on(&runtime, work()))?);
         Ok(())

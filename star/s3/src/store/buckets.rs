@@ -31,6 +31,7 @@ use crate::{
     error::{Code, Result, ensure},
     http::{text::DAY_MS, xml::Element},
     lifecycle::rules::{self, Rule},
+    notify::{self, feeds},
     policy::{Policy, Subject},
     restore::{MergeOptions, Merged},
 };
@@ -74,6 +75,8 @@ pub(crate) struct Bucket {
     pub(crate) access: Access,
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) quota: Option<Quota>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) notifications: Vec<notify::rules::Rule>,
     /// For each setting that an import has copied: its fingerprints at the source and here, at that time.
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) imported: BTreeMap<String, [u32; 2]>,
@@ -98,6 +101,11 @@ impl Bucket {
     pub(crate) fn rules(&self) -> &[Rule] {
         self.rules
             .get_or_init(|| self.lifecycle.as_ref().and_then(|stored| rules::parse(stored).ok()).unwrap_or_default())
+    }
+
+    /// Returns the names of the targets that it sends events to.
+    pub(crate) fn notified_targets(&self) -> BTreeSet<String> {
+        self.notifications.iter().map(|rule| rule.target().to_owned()).collect()
     }
 
     pub(crate) fn is_versioned(&self) -> bool {
@@ -359,7 +367,7 @@ pub(crate) enum Restriction {
     Deny(u128),
 }
 
-/// Reads and changes the records of buckets, and keeps their guards in step.
+/// Reads and changes the records of buckets, and keeps their guards and feeds in step.
 pub(crate) struct Buckets<'a> {
     pub(super) cluster: &'a Cluster,
     pub(super) cache: &'a RefCell<BTreeMap<String, Rc<Bucket>>>,
@@ -456,8 +464,29 @@ impl Buckets<'_> {
         }
     }
 
-    /// Replaces a bucket's record, unless it has changed since `old`. A guard is set before its rules, and removed after them.
+    /// Replaces a bucket's record, unless it has changed since `old`. Its feeds follow, so that no gateway takes a new one for unused.
     async fn write(&self, old: Option<&Bucket>, new: &Bucket, space: Space) -> Result<Option<Version>> {
+        let version = self.write_with_guard(old, new, space).await?;
+        if version.is_some() && old.map_or_default(Bucket::notified_targets) != new.notified_targets() {
+            Box::pin(self.align_feeds(&new.name)).await?;
+        }
+        Ok(version)
+    }
+
+    /// Gives a bucket the feeds that its record names, and no others. Repeats that if the record changes meanwhile.
+    pub(crate) async fn align_feeds(&self, name: &str) -> Result<()> {
+        let mut applied = None;
+        loop {
+            let targets = self.find(name).await?.map_or_default(|bucket| bucket.notified_targets());
+            if applied.as_ref() == Some(&targets) {
+                return Ok(());
+            }
+            feeds::set(&self.cluster.client, name, applied.insert(targets)).await?;
+        }
+    }
+
+    /// Sets a guard before the record gets its rules, and removes it after they are gone.
+    async fn write_with_guard(&self, old: Option<&Bucket>, new: &Bucket, space: Space) -> Result<Option<Version>> {
         let key = Records::Bucket.key(&new.name, "");
         let write = self.cluster.write_record(&key, new, old.map_or(Version(0), |old| old.version), space);
         if old.is_some_and(Bucket::has_rules) == new.has_rules() {
@@ -545,6 +574,7 @@ impl Buckets<'_> {
                 );
                 after = Some(key);
             }
+            Box::pin(feeds::wait_for_delivery(&self.cluster.client, &closed)).await?;
             forget_removals(self.cluster, name).await?;
             // Listed before the delete, so that none belongs to a later bucket of this name.
             let mut records = self.cluster.scan_all(&Records::root(name), "").await?;
@@ -559,6 +589,9 @@ impl Buckets<'_> {
                 quotas.forget_usage(name);
                 if closed.has_rules() {
                     Box::pin(self.align_guard(name)).await?;
+                }
+                if !closed.notifications.is_empty() {
+                    Box::pin(self.align_feeds(name)).await?;
                 }
                 let keys = records.into_iter().filter_map(|entry| Some((entry.key, entry.object?.version)));
                 self.cluster.delete_versions(&keys.collect::<Vec<_>>()).await?;

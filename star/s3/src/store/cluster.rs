@@ -64,7 +64,7 @@ impl Cluster {
         Ok(self.client.delete(key, Condition::IfVersion(version)).await?.and_then(written).is_some())
     }
 
-    pub(super) async fn scan_all(&self, prefix: &str, delimiter: &str) -> Result<Vec<ListEntry>> {
+    pub(crate) async fn scan_all(&self, prefix: &str, delimiter: &str) -> Result<Vec<ListEntry>> {
         let mut entries: Vec<ListEntry> = Vec::new();
         loop {
             let page =

@@ -10,11 +10,11 @@ const FORMAT: u32 = 2;
 /// The first field of a record. It is stored as its number, and any other number is refused.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "u32", into = "u32")]
-pub(super) struct FormatTwo;
+pub(crate) struct FormatTwo;
 
 #[derive(Debug, thiserror::Error)]
 #[error("this program does not know its format {0}; upgrade this program")]
-pub(super) struct UnknownFormat(u32);
+pub(crate) struct UnknownFormat(u32);
 
 impl TryFrom<u32> for FormatTwo {
     type Error = UnknownFormat;

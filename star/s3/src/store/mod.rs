@@ -13,6 +13,7 @@ mod migrate;
 mod names;
 mod object;
 mod objects;
+mod outcome;
 mod position;
 mod quota;
 mod receipt;
@@ -34,13 +35,15 @@ pub(crate) use self::{
     access::{Access, Acl, Ownership, PublicAccessBlock},
     buckets::{Bucket, Buckets, Restriction, Versioning},
     cluster::Cluster,
+    format::FormatTwo,
     history::{Change, History, removals::REMOVALS_KEPT_DAYS},
     listing::{Listed, Query, READ_ALL, VersionRow},
     merge::{Newest, SavedObject, SavedVersion, entries_of, is_changed_since},
     migrate::is_obsolete,
     names::{Name, Records},
-    object::{EqualParts, Labels, Object, STORED_HEADERS, Tags},
+    object::{EqualParts, Labels, Meta, Object, STORED_HEADERS, Tags},
     objects::{Delete, Deleted, Found, REMOVALS_MAX},
+    outcome::{Cause, Outcome},
     position::{Position, hash},
     quota::{Changes, Ledger},
     receipt::ReceiptHasher,
@@ -50,8 +53,8 @@ pub(crate) use self::{
     versions::{Entry, NULL_VERSION},
 };
 use self::{
-    format::FormatTwo, history::Versions, listing::Listings, merge::Merger, objects::Objects, quota::Quotas,
-    rollback::Rollbacks, uploads::Uploads,
+    history::Versions, listing::Listings, merge::Merger, objects::Objects, quota::Quotas, rollback::Rollbacks,
+    uploads::Uploads,
 };
 pub use self::{
     names::check_bucket_name,

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, ops::Range};
 use serde::{Deserialize, Serialize};
 use star_client::{Attributes, Expiry, ObjectInfo, WriteOptions};
 
-use super::{Acl, Bucket, Retention, encode, import::Origin};
+use super::{Acl, Bucket, Cause, Retention, encode, import::Origin};
 use crate::{
     body::checksum::Checksum,
     error::{Result, ensure},
@@ -73,9 +73,19 @@ pub(crate) struct Meta {
     /// The version's content that this object is a copy of.
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) content_id: Option<String>,
+    /// The kind of request that wrote it, without versioning. It must stay just before `receipt`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) cause: Cause,
     /// Identifies the conditional request that wrote it. It must stay the last field, where `remove_receipt` finds it.
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) receipt: Option<String>,
+}
+
+impl Meta {
+    /// Decodes an `s3:` entry, unless it describes an object of another size.
+    pub(crate) fn of_size(text: &str, size: u64) -> Option<Self> {
+        serde_json::from_str::<Self>(text).ok().filter(|meta| meta.of.0 == size)
+    }
 }
 
 /// The size of an object, and its modification time or 0.

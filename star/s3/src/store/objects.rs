@@ -4,8 +4,8 @@ use star_client::{ByteRange, Condition, ObjectReader, Staged};
 use star_core::planted::is_planted;
 
 use super::{
-    Backoff, Bucket, Buckets, Change, Changes, Cluster, Entry, History, Labels, NULL_VERSION, Name, Object, Quotas,
-    Space, Usage, Versions,
+    Backoff, Bucket, Buckets, Cause, Change, Changes, Cluster, Entry, History, Labels, NULL_VERSION, Name, Object,
+    Quotas, Space, Usage, Versions,
     history::Added,
     import::copied,
     versions::{not_found, unless_marker},
@@ -259,6 +259,7 @@ impl Objects<'_> {
             let mut object = self.find(bucket, name, version_id, None).await?.object;
             change(&mut object.meta.labels)?;
             object.check_size()?;
+            object.meta.cause = Cause::Labels;
             let is_done = if bucket.is_versioned() {
                 let relabel = async |history: &History<'_>| {
                     let old = history.select(version_id).await?;

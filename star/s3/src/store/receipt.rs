@@ -50,13 +50,15 @@ impl ReceiptHasher {
     }
 }
 
-/// Removes what lets the gateway recognize a retry of the object's write. A restored object is not the result of that request.
+/// Removes what describes the request that wrote an object: its receipt and its cause. A restored object is not the result of that request.
 pub fn remove_receipt(attributes: &mut Attributes) {
     // The rest of the text must stay as it is: restores compare it, and it may have fields that this program does not know.
-    if let Some(entry) = attributes.metadata.get_mut(Attributes::S3_ENTRY)
-        && let Some((start, receipt)) = entry.strip_suffix(r#""}"#).and_then(|text| text.rsplit_once(r#","receipt":""#))
-        && receipt.bytes().all(|byte| byte.is_ascii_hexdigit())
-    {
-        *entry = [start, "}"].concat();
+    let Some(entry) = attributes.metadata.get_mut(Attributes::S3_ENTRY) else { return };
+    for field in [r#","receipt":""#, r#","cause":""#] {
+        if let Some((start, value)) = entry.strip_suffix(r#""}"#).and_then(|text| text.rsplit_once(field))
+            && value.bytes().all(|byte| byte.is_ascii_alphanumeric())
+        {
+            *entry = [start, "}"].concat();
+        }
     }
 }

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use star_core::planted::is_planted;
 
-use super::{Labels, Object, Position, object::is_default};
+use super::{Cause, Labels, Object, Position, object::is_default};
 use crate::error::{Code, Result, S3Error, ensure};
 
 /// The id of a version that was written while versioning was not enabled.
@@ -74,6 +74,7 @@ impl Entry {
     pub(super) fn describe(&self, mut object: Object) -> Object {
         object.meta.version_id = Some(self.id.clone());
         object.meta.labels = self.labels.clone();
+        object.meta.cause = Cause::default();
         object.meta.content_id = self.content_id().map(str::to_owned);
         object
     }

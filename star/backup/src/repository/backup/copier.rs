@@ -16,7 +16,7 @@ use crate::{
     backup::{
         Listing,
         copier::{READ_ATTEMPTS, damage_reason, unread_reason},
-        is_listed, probe_stars,
+        is_listed, probe_stars, remove_forbidden_secrets,
     },
     fetch::{self, Fetcher},
     repository::{
@@ -110,6 +110,7 @@ impl<'a, 's, 'k> Copier<'a, 's, 'k> {
                     stall = Stall::default();
                     after = page.last().map(|entry| entry.key.clone()).or(after);
                     page.retain(|entry| is_selected(&entry.key, selection));
+                    self.cluster.call(remove_forbidden_secrets(&self.cluster.client, &mut page));
                     self.session.totals.has_matches |= page
                         .iter()
                         .any(|entry| is_match(&entry.key, selection) && classify(&entry.key).role != Role::Transient);

@@ -85,7 +85,7 @@ pub(super) fn quota(global: &GlobalArgs, args: &QuotaArgs) -> CliResult {
     print(global, &[summary])
 }
 
-async fn admin_client(global: &GlobalArgs, args: &ConnectArgs) -> Result<StarClient, CliError> {
+pub(crate) async fn admin_client(global: &GlobalArgs, args: &ConnectArgs) -> Result<StarClient, CliError> {
     let client = connection::transfer_client(global, args).await?;
     let hint = "use the cluster's key folder, or an admin key. The console shows any key its own buckets";
     check_admin(&client).await.map_err(|error| error.hint(hint))?;
@@ -135,6 +135,6 @@ fn print(global: &GlobalArgs, summaries: &[Summary]) -> CliResult {
 }
 
 #[allow(clippy::needless_pass_by_value, reason = "it is an argument of map_err")]
-fn failed(error: S3Error) -> CliError {
+pub(crate) fn failed(error: S3Error) -> CliError {
     CliError::new(error.message())
 }

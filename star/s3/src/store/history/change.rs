@@ -13,7 +13,8 @@ use crate::{
     error::{Code, Result, S3Error},
     http::conditions::Preconditions,
     store::{
-        Backoff, Bucket, Buckets, Changes, Cluster, Entry, Labels, Name, Object, Quotas, Space, Usage, import::copied,
+        Backoff, Bucket, Buckets, Cause, Changes, Cluster, Entry, Labels, Name, Object, Outcome, Quotas, Space, Usage,
+        import::copied,
     },
 };
 
@@ -30,6 +31,8 @@ pub(crate) struct Change {
     pub(in crate::store) keeps_object: bool,
     /// Whether it takes back a write into a deleted bucket, which must leave no record.
     pub(in crate::store) is_undo: bool,
+    /// The kind of request that adds a version.
+    pub(in crate::store) cause: Cause,
     pub(in crate::store) space: Space,
 }
 
@@ -58,6 +61,8 @@ pub(super) struct Plan {
     pub(super) expected: Option<Version>,
     /// Whether the inline entries get records of their own.
     pub(super) moves_inline: bool,
+    /// What notifications report.
+    pub(super) outcomes: Vec<Outcome>,
 }
 
 impl Plan {
@@ -199,7 +204,7 @@ impl<'a> Versions<'a> {
             let entry = history.next_entry(id).with_content(Some(content_id.clone()), object);
             let id = entry.id.clone();
             // A refusal now would leave the content behind.
-            let change = Change { space: Space::Reserve, ..history.push(entry).await? };
+            let change = Change { space: Space::Reserve, cause: object.meta.cause, ..history.push(entry).await? };
             // While versioning is suspended, it replaces a null version below a delete marker.
             conditions.check_may_replace(change.removed.iter().any(|entry| entry.content.is_some()))?;
             Ok((change, Added::Version(id)))
@@ -250,6 +255,7 @@ impl<'a> Versions<'a> {
         object.meta.version_id = None;
         object.meta.content_id = None;
         object.meta.receipt = None;
+        object.meta.cause = Cause::Copy;
         Box::pin(self.put_version(&bucket, name, (None, &staged, &object), conditions)).await.map(drop)
     }
 

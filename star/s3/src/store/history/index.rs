@@ -4,7 +4,7 @@
 
 use futures_util::{StreamExt, TryStreamExt, future::try_join, stream};
 use serde::{Deserialize, Serialize};
-use star_client::{Condition, Expiry, Version};
+use star_client::{Attributes, Condition, Expiry, Version};
 use star_core::object::RunId;
 
 use super::{
@@ -17,8 +17,8 @@ use crate::{
     error::{Result, is_replaced},
     http::text::DAY_MS,
     store::{
-        Cluster, Entry, FormatTwo, Name, Position, Space, WRITES_IN_FLIGHT, decode, encode, listing::PAGE_ENTRIES,
-        object::is_default, position::hash,
+        Cluster, Entry, FormatTwo, Name, Outcome, Position, Space, WRITES_IN_FLIGHT, decode, encode,
+        listing::PAGE_ENTRIES, object::is_default, position::hash, written,
     },
 };
 
@@ -56,6 +56,9 @@ pub(in crate::store) struct Intent {
     /// Whether the inline entries move to records of their own. That is given up if they do not fit.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(in crate::store) moves_inline: bool,
+    /// What the write that removes the intent announces.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(in crate::store) outcomes: Vec<Outcome>,
 }
 
 /// The record of one version.
@@ -147,9 +150,34 @@ impl Head {
         }
         let needs_fence = !written.is_empty() || !retired.is_empty() || plan.creates_object() || plan.moves_inline;
         let fence = if needs_fence { Some(cluster.client.create_fence(name.as_str()).await?) } else { None };
-        let intent =
-            Intent { expected: plan.expected, fence, written, retired, garbage, moves_inline: plan.moves_inline };
+        let intent = Intent {
+            expected: plan.expected,
+            fence,
+            written,
+            retired,
+            garbage,
+            moves_inline: plan.moves_inline,
+            outcomes: plan.outcomes.clone(),
+        };
         Ok(Self { count, newest: plan.newest.clone(), intent: Some(intent), inline, ..Self::default() })
+    }
+
+    /// Replaces the record, if it has this revision. The write's `s3:` entry announces the `completed` outcomes.
+    pub(super) async fn write(
+        &self,
+        cluster: &Cluster,
+        name: &Name,
+        revision: Version,
+        space: Space,
+        completed: &[Outcome],
+    ) -> Result<Option<Version>> {
+        let mut options = space.record_options();
+        if !completed.is_empty() {
+            options = options.metadata(Attributes::S3_ENTRY, Outcome::entry(completed));
+        } else if self.intent.as_ref().is_some_and(|intent| !intent.outcomes.is_empty()) {
+            options = options.metadata(Attributes::S3_ENTRY, Outcome::PENDING);
+        }
+        Ok(written(cluster.client.put(&name.history(), encode(self), options, Condition::IfVersion(revision)).await?))
     }
 
     /// Carries out the intent. Returns whether it is known to be complete.
@@ -180,22 +208,30 @@ impl Head {
             return Ok(false);
         }
         intent.end_fence(cluster, name).await?;
-        if is_done {
-            cluster.delete_versions(&intent.garbage).await?;
-            if intent.moves_inline {
-                self.inline = Inline::default();
-            }
-        } else {
+        if !is_done {
             // The new fence counts only if the intent is still in the record.
             intent.fence = Some(cluster.client.create_fence(name.as_str()).await?);
             self.intent = Some(intent);
+            return self.write(cluster, name, revision, Space::Reserve, &[]).await.map(|_| false);
         }
-        if is_done && self.newest.is_none() && cluster.client.stat(name.as_str()).await?.is_none() {
+        cluster.delete_versions(&intent.garbage).await?;
+        if intent.moves_inline {
+            self.inline = Inline::default();
+        }
+        let is_unused = self.newest.is_none() && cluster.client.stat(name.as_str()).await?.is_none();
+        let mut revision = revision;
+        if !is_unused || !intent.outcomes.is_empty() {
+            // A delete cannot announce anything. The empty intent makes the next reader delete the head, if this gateway stops first.
+            self.intent = is_unused.then(Intent::default);
+            let Some(next) = self.write(cluster, name, revision, Space::Reserve, &intent.outcomes).await? else {
+                return Ok(false);
+            };
+            revision = next;
+        }
+        if is_unused {
             cluster.delete_version(&name.history(), revision).await?;
-        } else {
-            cluster.write_record(&name.history(), &self, revision, Space::Reserve).await?;
         }
-        Ok(is_done)
+        Ok(true)
     }
 }
 

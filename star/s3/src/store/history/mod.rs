@@ -20,7 +20,7 @@ use self::{
     publish::{check_publishable, store_content},
 };
 use super::{
-    Backoff, Cluster, Entry, FormatTwo, NULL_VERSION, Name, Object, Position, Space, decode,
+    Backoff, Cluster, Entry, FormatTwo, NULL_VERSION, Name, Object, Outcome, Position, Space, decode,
     format::is_numbered,
     migrate,
     versions::{is_published, require_content, unless_marker},
@@ -314,11 +314,14 @@ impl<'a> History<'a> {
             self.forget_first_seen().await?;
         }
         let head = Box::new(Head::after(self, plan).await?);
-        Ok(cluster.write_record(&name.history(), &head, revision, space).await?.map(|revision| (revision, head)))
+        Ok(head.write(cluster, name, revision, space, &[]).await?.map(|revision| (revision, head)))
     }
 
     async fn plan(&self, change: Change) -> Result<Plan> {
-        let Change { added, updated, removed, records_unrecorded, mut keeps_object, .. } = change;
+        let Change { added, updated, removed, records_unrecorded, mut keeps_object, cause, .. } = change;
+        // An entry without stored content only records the key's object, whose write had its event.
+        let is_new = |entry: &&Entry| entry.content.is_none() || entry.content_id().is_some();
+        let highest = added.iter().filter(is_new).max_by_key(|entry| entry.position).cloned();
         let mut plan = Plan { added, updated, removed, ..Plan::default() };
         if let Some(unrecorded) = &self.unrecorded {
             let take = |entries: &mut Vec<Entry>| {
@@ -349,6 +352,13 @@ impl<'a> History<'a> {
         if !keeps_object && !is_unchanged {
             plan.expected = Some(self.object.as_ref().map_or(Version(0), |object| object.info.version));
         }
+        // A restore discards an object that is only a copy of a version.
+        let is_copy = self.object.as_ref().is_some_and(|object| object.meta.content_id.is_some());
+        let is_discarded_copy = |entry: &Entry| is_copy && self.unrecorded.as_ref() == Some(entry);
+        plan.outcomes = plan.deleted().filter(|entry| !is_discarded_copy(entry)).map(Outcome::removed).collect();
+        // Of the versions that a restore or an import adds, only the one that becomes current has an event.
+        let current = highest.filter(|entry| plan.newest.as_ref() == Some(entry));
+        plan.outcomes.extend(current.map(|entry| Outcome::added(&entry, cause)));
         Ok(plan)
     }
 

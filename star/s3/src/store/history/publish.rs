@@ -7,7 +7,7 @@ use crate::{
     error::{Code, Result, is_replaced},
     http::text::random_id,
     store::{
-        Cluster, Entry, Name, Object, Space,
+        Cause, Cluster, Entry, Name, Object, Space,
         versions::{is_published, unless_marker},
     },
 };
@@ -31,6 +31,7 @@ pub(in crate::store) async fn store_content(
 ) -> Result<String> {
     let key = cluster.client.colocated_key(name.content(&random_id()), name.as_str())?;
     object.info.expires_ms = None;
+    object.meta.cause = Cause::default();
     staged.commit(&key, space.apply(object.options()), Condition::Always).await?;
     crash_point("stored");
     Ok(key[name.content("").len()..].to_owned())
