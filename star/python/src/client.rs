@@ -22,7 +22,9 @@ use crate::{
     completions::Completions,
     connection::Connection,
     errors::{Raised, conflict, raise, written_version},
+    feed::{self, Feed, FeedInfo},
     info::ObjectInfo,
+    mirror::{Mirror, Mirrors},
     object::{Object, lock},
     options::{condition, duration, write_options},
     parts,
@@ -30,7 +32,7 @@ use crate::{
     set_many::set_many,
     value::Part,
     wait::{ClosedFlag, closed_error, wait},
-    watch::{Event, Watch},
+    watch::{Watch, parse_cursor, refused},
     writer::Writer,
 };
 
@@ -45,6 +47,7 @@ pub(crate) struct Client {
     /// `None` once closed. It is locked only while the GIL is held, so a fork never finds it locked.
     inner: Mutex<Option<Arc<Connection>>>,
     closed: ClosedFlag,
+    mirrors: Mirrors,
     cache: Option<star_client::Cache>,
     /// With this, operations return a number at once, and deliver their results there.
     completions: Option<Py<Completions>>,
@@ -66,7 +69,7 @@ async fn await_object(
         if let Some(object) = client.get_shared(key, cache, None).await? {
             return Ok(object);
         }
-        while matches!(changes.next().await?, star_client::Event::Changed(notice) if notice.key != key) {}
+        while matches!(changes.next().await?, star_client::Event::Changed(change) if change.key != key) {}
     }
 }
 
@@ -146,7 +149,13 @@ impl Client {
         // The Python side applies `STAR_KEY_FILE`.
         options.network.credentials = key_file.map_or_else(Credentials::none, Credentials::key_file);
         let inner = Mutex::new(Some(Arc::new(Connection::new(py, addresses, options)?)));
-        Ok(Self { inner, closed: ClosedFlag::default(), cache: cache.map(|cache| cache.0.clone()), completions: None })
+        Ok(Self {
+            inner,
+            closed: ClosedFlag::of_client(),
+            mirrors: Mirrors::default(),
+            cache: cache.map(|cache| cache.0.clone()),
+            completions: None,
+        })
     }
 
     /// Returns a client with the same connections whose operations do not block, and the source of their results.
@@ -157,7 +166,8 @@ impl Client {
         Ok((
             Self {
                 inner,
-                closed: self.closed.child(),
+                closed: self.closed.child("client"),
+                mirrors: Mirrors::default(),
                 cache: self.cache.clone(),
                 completions: Some(completions.clone_ref(py)),
             },
@@ -176,9 +186,10 @@ impl Client {
         self.closed.is_set()
     }
 
-    /// Refuses further calls, and ends waits and watches. Objects stay valid, and writes that have begun can finish.
+    /// Refuses further calls, and ends waits, watches and mirrors. Objects stay valid, and writes that have begun can finish.
     fn close(&self) {
         self.closed.set();
+        self.mirrors.close();
         let client = lock(&self.inner).take();
         drop(client);
     }
@@ -384,24 +395,96 @@ impl Client {
         Room::new(client, key, room)
     }
 
-    /// Starts watching the keys that start with `prefix`.
-    #[pyo3(signature = (prefix=String::new()))]
-    fn watch(&self, py: Python<'_>, prefix: String) -> PyResult<Py<PyAny>> {
-        let blocking = self.open(py)?;
+    /// Starts watching the keys that start with `prefix`: now, or at the cursor `after`.
+    #[pyo3(signature = (prefix=String::new(), *, after=None))]
+    fn watch(&self, py: Python<'_>, prefix: String, after: Option<&str>) -> PyResult<Py<PyAny>> {
+        let after = after.map(parse_cursor).transpose()?;
+        let connection = self.open(py)?;
         let closed = self.closed.clone();
         self.run(py, async move |client| {
-            let subscription = closed.interrupt(client.subscribe(&prefix)).await??;
-            Ok(Watch::new(blocking, subscription, closed))
+            let subscription = match after {
+                Some(after) => closed.interrupt(client.subscribe_after(&prefix, &after)).await?,
+                None => closed.interrupt(client.subscribe(&prefix)).await?,
+            };
+            Ok(Watch::new(connection, subscription.map_err(|error| refused(&error))?, &closed))
         })
     }
 
-    /// Returns the next event of a watch.
-    fn _next_event(&self, py: Python<'_>, watch: &Watch) -> PyResult<Py<PyAny>> {
-        let subscription = watch.subscription()?;
-        let closed = self.closed.clone();
-        self.run(py, async move |_| {
-            Ok(Event::from(closed.interrupt(async { subscription.lock().await.next().await }).await??))
+    /// Waits until a watch has fetched events.
+    fn _fetch_events(&self, py: Python<'_>, watch: &Watch) -> PyResult<Py<PyAny>> {
+        let source = Arc::clone(watch.source()?);
+        self.run(py, async move |_| source.fetch().await)
+    }
+
+    /// Returns the cursor from which a watch of `prefix` delivers all later changes.
+    #[pyo3(signature = (prefix=String::new()))]
+    fn cursor(&self, py: Python<'_>, prefix: String) -> PyResult<Py<PyAny>> {
+        self.run(py, async move |client| Ok(client.cursor(&prefix).await?.to_string()))
+    }
+
+    /// Returns all entries under `prefix`, and the cursor from which a watch misses no later change.
+    #[pyo3(signature = (prefix=String::new()))]
+    fn scan_with_cursor(&self, py: Python<'_>, prefix: String) -> PyResult<Py<PyAny>> {
+        self.run(py, async move |client| {
+            let (listing, cursor) = client.list_with_cursor(&prefix).await?;
+            let entries = listing.entries.into_iter().map(|entry| ObjectInfo::new(entry.key, entry.object));
+            Ok((entries.collect::<Vec<_>>(), cursor.to_string()))
         })
+    }
+
+    /// Loads the objects under `prefix` into a mirror.
+    fn _mirror(&self, py: Python<'_>, prefix: String) -> PyResult<Py<PyAny>> {
+        let work = Mirror::load(self.open(py)?, prefix, &self.mirrors, &self.closed)?;
+        self.run(py, |_| work)
+    }
+
+    /// Returns whether a mirror has a change within `timeout` seconds.
+    fn _await_change(&self, py: Python<'_>, mirror: &Mirror, timeout: Option<f64>) -> PyResult<Py<PyAny>> {
+        let work = mirror.change(timeout)?;
+        self.run(py, |_| work)
+    }
+
+    /// Creates a feed of the keys with these prefixes, or changes the limits and the consumer of an existing one.
+    #[pyo3(signature = (name, prefix, *more_prefixes, max_age=None, max_bytes=None, consumer=None))]
+    fn create_feed(
+        &self,
+        name: String,
+        prefix: &str,
+        more_prefixes: &Bound<'_, PyAny>,
+        max_age: Option<f64>,
+        max_bytes: Option<u64>,
+        consumer: Option<&str>,
+    ) -> PyResult<Py<PyAny>> {
+        let config = feed::config(prefix, strings(more_prefixes)?, max_age, max_bytes, consumer)?;
+        self.run(more_prefixes.py(), async move |client| {
+            client.create_feed(&name, config).await.map(|()| None::<bool>).map_err(|error| refused(&error))
+        })
+    }
+
+    /// Deletes a feed with its events, and returns whether it existed.
+    fn delete_feed(&self, py: Python<'_>, name: String) -> PyResult<Py<PyAny>> {
+        self.run(py, async move |client| client.delete_feed(&name).await.map_err(|error| refused(&error)))
+    }
+
+    /// Returns the settings and the lag of each feed.
+    fn feeds(&self, py: Python<'_>) -> PyResult<Py<PyAny>> {
+        self.run(py, async move |client| Ok(client.feeds().await?.into_iter().map(FeedInfo::from).collect::<Vec<_>>()))
+    }
+
+    /// Starts reading a feed at its acknowledged position.
+    fn feed(&self, py: Python<'_>, name: String) -> PyResult<Py<PyAny>> {
+        let connection = self.open(py)?;
+        let closed = self.closed.clone();
+        self.run(py, async move |client| {
+            let subscription = closed.interrupt(client.read_feed(&name)).await?.map_err(|error| refused(&error))?;
+            Ok(feed::Opened { name, watch: Watch::new(connection, subscription, &closed) })
+        })
+    }
+
+    /// Releases the events that a feed has returned, or those before `cursor`.
+    fn _acknowledge(&self, feed: &Bound<'_, Feed>, cursor: Option<&str>) -> PyResult<Py<PyAny>> {
+        let work = Feed::acknowledgment(feed, cursor)?;
+        self.run(feed.py(), |_| work)
     }
 
     /// Returns the size and usage of one server's store, preferably the one on this machine.

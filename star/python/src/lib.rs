@@ -1,4 +1,4 @@
-//! The native extension module of the Python package `starstore`: the client, zero-copy objects, write buffers and watches.
+//! The native extension module of the Python package `starstore`: the client, zero-copy objects, write buffers, watches and mirrors.
 //!
 //! `starstore/_native.pyi` declares its Python types.
 
@@ -13,7 +13,10 @@ mod completions;
 mod connection;
 mod draft;
 mod errors;
+mod event;
+mod feed;
 mod info;
+mod mirror;
 mod models;
 mod object;
 mod options;
@@ -36,8 +39,8 @@ fn fast_checksum(py: Python<'_>, block: &[u8]) -> [u8; 16] {
 mod _native {
     #[pymodule_export]
     use super::{
-        cache::Cache, cache::Folder, client::Client, completions::Completions, draft::Draft, fast_checksum,
-        info::ObjectInfo, models::infer, models::load_model, models::push_model, models::unload_model, object::Object,
-        room::Room, watch::Event, watch::Watch, writer::Writer,
+        cache::Cache, cache::Folder, client::Client, completions::Completions, draft::Draft, event::Event,
+        fast_checksum, feed::Feed, info::ObjectInfo, mirror::Mirror, models::infer, models::load_model,
+        models::push_model, models::unload_model, object::Object, room::Room, watch::Watch, writer::Writer,
     };
 }

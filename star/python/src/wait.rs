@@ -74,11 +74,15 @@ pub(crate) fn on_thread<T: Send + 'static>(
     py.check_signals().and(result)
 }
 
-/// The flag that `Client.close` sets. It ends the waits of the client, of its watches and of its event loops. Clones share the state.
-#[derive(Clone, Default)]
-pub(crate) struct ClosedFlag {
-    own: Arc<AtomicBool>,
-    parent: Option<Arc<AtomicBool>>,
+/// The flag that `close` sets. It ends the waits of a client, and of its watches, mirrors and event loops. Clones share the state.
+#[derive(Clone)]
+pub(crate) struct ClosedFlag(Arc<Flag>);
+
+struct Flag {
+    is_set: AtomicBool,
+    /// What it belongs to, such as "client".
+    owner: &'static str,
+    parent: Option<ClosedFlag>,
 }
 
 pub(crate) fn closed_error() -> PyErr {
@@ -86,17 +90,31 @@ pub(crate) fn closed_error() -> PyErr {
 }
 
 impl ClosedFlag {
+    pub(crate) fn of_client() -> Self {
+        Self(Arc::new(Flag { is_set: false.into(), owner: "client", parent: None }))
+    }
+
     /// Returns a flag that is also set when this one is.
-    pub(crate) fn child(&self) -> Self {
-        Self { own: Arc::default(), parent: Some(Arc::clone(&self.own)) }
+    pub(crate) fn child(&self, owner: &'static str) -> Self {
+        Self(Arc::new(Flag { is_set: false.into(), owner, parent: Some(self.clone()) }))
     }
 
     pub(crate) fn set(&self) {
-        self.own.store(true, Relaxed);
+        self.0.is_set.store(true, Relaxed);
     }
 
     pub(crate) fn is_set(&self) -> bool {
-        self.own.load(Relaxed) || self.parent.as_ref().is_some_and(|parent| parent.load(Relaxed))
+        self.0.is_set.load(Relaxed) || self.0.parent.as_ref().is_some_and(Self::is_set)
+    }
+
+    /// Returns the error for a call after `close`.
+    pub(crate) fn error(&self) -> PyErr {
+        match self.0.owner {
+            owner if owner != "client" && self.0.is_set.load(Relaxed) => {
+                PyValueError::new_err(format!("this {owner} is closed: create a new one"))
+            }
+            _ => closed_error(),
+        }
     }
 
     /// Runs `work`, and fails once the flag is set. It polls, because a forked child must not wake its parent's tasks.
@@ -108,6 +126,6 @@ impl ClosedFlag {
                 _ => {}
             }
         }
-        Err(closed_error().into())
+        Err(self.error().into())
     }
 }

@@ -1,99 +1,122 @@
-//! `starstore.Watch` and `starstore.Event`: a blocking iterator over change events.
+//! The Python class `starstore.Watch`: an iterator over change events. It fetches them in batches, also for asyncio.
 
-use std::{mem, sync::Arc, time::Duration};
+use std::{
+    collections::VecDeque,
+    mem,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
 
 use pyo3::{exceptions::PyValueError, prelude::*};
-use star_client::Subscription;
-use tokio::sync::Mutex;
+use star_client::{ClientError, Cursor, Subscription};
+use star_core::{Clock, ErrorCode, message::WatchRequest};
+use tokio::time::timeout;
 
 use crate::{
     connection::Connection,
-    errors::Raised,
+    errors::{Raised, raise},
+    event::Event,
+    object::lock,
     options::duration,
     wait::{ClosedFlag, wait},
 };
 
-/// A write or delete of a key. If `missed` is true, some events may have been lost: read the keys again.
-#[pyclass(frozen, get_all, eq, module = "starstore")]
-#[derive(PartialEq, Eq)]
-pub(crate) struct Event {
-    key: Option<String>,
-    version: u64,
-    size: Option<u64>,
+/// How often the cursor of a waiting watch advances past the changes of other keys.
+const CURSOR_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Converts the text of a cursor.
+pub(crate) fn parse_cursor(text: &str) -> PyResult<Cursor> {
+    text.parse().map_err(|error| PyValueError::new_err(format!("{error}")))
 }
 
-#[pymethods]
-impl Event {
-    /// For `pickle`.
-    #[new]
-    fn restore(key: Option<String>, version: u64, size: Option<u64>) -> Self {
-        Self { key, version, size }
-    }
-
-    fn __getnewargs__(&self) -> (Option<String>, u64, Option<u64>) {
-        (self.key.clone(), self.version, self.size)
-    }
-
-    #[staticmethod]
-    fn _missed() -> Self {
-        star_client::Event::Missed.into()
-    }
-
-    #[getter]
-    fn missed(&self) -> bool {
-        self.key.is_none()
-    }
-
-    #[getter]
-    fn deleted(&self) -> bool {
-        self.key.is_some() && self.size.is_none()
-    }
-
-    fn __repr__(&self) -> String {
-        match (&self.key, self.size) {
-            (None, _) => "<starstore.Event: changes were missed>".to_owned(),
-            (Some(key), None) => format!("<starstore.Event: {key:?} was deleted>"),
-            (Some(key), Some(size)) => {
-                format!("<starstore.Event: {key:?} has version {} of {size} bytes>", self.version)
-            }
-        }
-    }
+/// Returns the exception of a call about watches or feeds. A refused argument, such as a foreign cursor, is a `ValueError`.
+pub(crate) fn refused(error: &ClientError) -> Raised {
+    Raised(if error.has_code(ErrorCode::BadRequest) { PyValueError::new_err(error.to_string()) } else { raise(error) })
 }
 
-impl From<star_client::Event> for Event {
-    fn from(event: star_client::Event) -> Self {
-        match event {
-            star_client::Event::Changed(notice) => {
-                Self { key: Some(notice.key.into()), version: notice.version.0, size: notice.value_bytes }
-            }
-            star_client::Event::Missed => Self { key: None, version: 0, size: None },
-        }
-    }
-}
-
-/// A blocking iterator over the changes of the keys with a prefix. It ends when its client is closed.
-#[pyclass(frozen, module = "starstore")]
+/// A blocking iterator over the changes of the keys with a prefix. It ends when it or its client is closed.
+#[pyclass(frozen, subclass, module = "starstore")]
 pub(crate) struct Watch {
-    client: Arc<Connection>,
-    subscription: Arc<Mutex<Subscription>>,
+    connection: Arc<Connection>,
+    source: Arc<Source>,
+}
+
+/// A subscription, and the events that were fetched from it but not yet returned.
+pub(crate) struct Source {
+    subscription: tokio::sync::Mutex<Subscription>,
+    queue: Mutex<Queue>,
     closed: ClosedFlag,
 }
 
-impl Watch {
-    pub(crate) fn new(client: Arc<Connection>, subscription: Subscription, closed: ClosedFlag) -> Self {
-        Self { client, subscription: Arc::new(Mutex::new(subscription)), closed }
+struct Queue {
+    /// The position before the first of `events`.
+    cursor: Cursor,
+    /// Each event with the position after it.
+    events: VecDeque<(Event, Cursor)>,
+}
+
+impl Source {
+    /// Waits until the queue has events. It is cancel safe.
+    pub(crate) async fn fetch(&self) -> Result<(), Raised> {
+        self.closed.interrupt(self.fill_queue()).await?.map_err(|error| refused(&error))
     }
 
-    pub(crate) fn subscription(&self) -> PyResult<Arc<Mutex<Subscription>>> {
-        self.client.check("this watch").map(|()| Arc::clone(&self.subscription))
+    async fn fill_queue(&self) -> Result<(), ClientError> {
+        let mut subscription = self.subscription.lock().await;
+        // Another caller may have filled it meanwhile.
+        while lock(&self.queue).events.is_empty() {
+            lock(&self.queue).cursor = subscription.cursor();
+            let Ok(first) = timeout(CURSOR_INTERVAL, subscription.next()).await else { continue };
+            let mut events = VecDeque::from([(first?.into(), subscription.cursor())]);
+            while events.len() < WatchRequest::LIMIT_MAX as usize
+                && let Some(event) = subscription.try_next()
+            {
+                events.push_back((event.into(), subscription.cursor()));
+            }
+            lock(&self.queue).events = events;
+            break;
+        }
+        Ok(())
+    }
+
+    fn take(&self) -> Option<Event> {
+        if self.closed.is_set() {
+            return None;
+        }
+        let mut queue = lock(&self.queue);
+        let (event, cursor) = queue.events.pop_front()?;
+        queue.cursor = cursor;
+        Some(event)
+    }
+
+    /// Returns the position after the last returned event.
+    pub(crate) fn cursor(&self) -> Cursor {
+        lock(&self.queue).cursor.clone()
+    }
+}
+
+impl Watch {
+    pub(crate) fn new(connection: Arc<Connection>, subscription: Subscription, client_closed: &ClosedFlag) -> Self {
+        let queue = Mutex::new(Queue { cursor: subscription.cursor(), events: VecDeque::new() });
+        let source = Source { subscription: subscription.into(), queue, closed: client_closed.child("watch") };
+        Self { connection, source: Arc::new(source) }
+    }
+
+    /// Returns the source, unless this process may not use it.
+    pub(crate) fn source(&self) -> PyResult<&Arc<Source>> {
+        self.connection.check("this watch").map(|()| &self.source)
+    }
+
+    pub(crate) fn connection(&self) -> &Connection {
+        &self.connection
     }
 }
 
 impl Drop for Watch {
     fn drop(&mut self) {
-        if !self.client.is_usable() {
+        if !self.connection.is_usable() {
             // Cancelling the requests in flight would use the descriptors.
-            mem::forget(Arc::clone(&self.subscription));
+            mem::forget(Arc::clone(&self.source));
         }
     }
 }
@@ -103,13 +126,38 @@ impl Watch {
     /// Returns the next event, or `None` if none arrives within `timeout` seconds.
     #[pyo3(signature = (timeout=None))]
     fn next(&self, py: Python<'_>, timeout: Option<f64>) -> PyResult<Option<Event>> {
-        let subscription = self.subscription()?;
-        let timeout = timeout.map(|seconds| duration("timeout", seconds)).transpose()?;
-        wait(py, &self.client, async |_| {
-            let next = async { subscription.lock().await.next().await.map(Event::from) };
-            let found = self.closed.interrupt(tokio::time::timeout(timeout.unwrap_or(Duration::MAX), next)).await?;
-            found.ok().transpose().map_err(Raised::from)
-        })
+        let source = self.source()?;
+        let limit = timeout.map_or(Ok(Duration::MAX), |seconds| duration("timeout", seconds))?;
+        if let Some(event) = source.take() {
+            return Ok(Some(event));
+        }
+        let began = Clock.now();
+        loop {
+            let left = limit.saturating_sub(Clock.now().since(began));
+            let fetch = async |_| tokio::time::timeout(left, source.fetch()).await.ok().transpose();
+            let has_timed_out = wait(py, &self.connection, fetch)?.is_none();
+            // Only now is an event taken, so that a signal loses none. Another thread may have been faster.
+            let event = source.take();
+            if event.is_some() || has_timed_out {
+                return Ok(event);
+            }
+        }
+    }
+
+    /// Returns the next event if it was fetched already.
+    fn _take(&self) -> PyResult<Option<Event>> {
+        Ok(self.source()?.take())
+    }
+
+    /// The position after the last returned event. Pass it to `watch` as `after` to continue there.
+    #[getter]
+    fn cursor(&self) -> PyResult<String> {
+        Ok(self.source()?.cursor().to_string())
+    }
+
+    /// Ends the iteration, also in other threads. `cursor` stays readable.
+    fn close(&self) {
+        self.source.closed.set();
     }
 
     fn __iter__(slf: Py<Self>) -> Py<Self> {
@@ -118,7 +166,7 @@ impl Watch {
 
     fn __next__(&self, py: Python<'_>) -> PyResult<Option<Event>> {
         match self.next(py, None) {
-            Err(error) if self.closed.is_set() && error.is_instance_of::<PyValueError>(py) => Ok(None),
+            Err(error) if self.source.closed.is_set() && error.is_instance_of::<PyValueError>(py) => Ok(None),
             found => found,
         }
     }

@@ -9,7 +9,7 @@ b'hello'
 
 from __future__ import annotations
 
-from ._native import Cache, Draft, Event, Object, ObjectInfo, Room, Watch, Writer
+from ._native import Cache, Draft, Event, Feed, Object, ObjectInfo, Room, Watch, Writer
 from .client import Client, connect
 from .errors import (
     AccessDeniedError,
@@ -24,6 +24,8 @@ from .errors import (
     TooLargeError,
     UnavailableError,
 )
+from .feeds import FeedInfo
+from .mirror import Mirror
 from .server import PrivateStore, serve
 
 __all__ = [
@@ -34,7 +36,10 @@ __all__ = [
     "DamagedError",
     "Draft",
     "Event",
+    "Feed",
+    "FeedInfo",
     "FormatError",
+    "Mirror",
     "ModelError",
     "NotInPlaceError",
     "Object",

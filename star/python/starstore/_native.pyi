@@ -10,6 +10,7 @@ from typing import Any, Self, TypeAlias, TypeVar, Unpack, final, overload
 from numpy.typing import NDArray
 from typing_extensions import Buffer
 
+from .feeds import FeedInfo
 from .options import WriteOptions
 
 _T = TypeVar("_T")
@@ -56,7 +57,7 @@ class Client:
     def delete_prefix(self, prefix: str, *, all: bool = False) -> int:
         """Deletes the objects below `prefix`, one by one, and returns their number. An empty one needs `all=True`."""
     def close(self) -> None:
-        """Refuses further calls, and ends waits and watches. Objects stay valid, and begun writes can finish."""
+        """Refuses further calls, and ends waits, watches and mirrors. Objects stay valid. Begun writes can finish."""
     def delete(self, key: str, *, if_version: int | None = None) -> bool:
         """Deletes the object of `key`, and returns whether there was one.
 
@@ -73,8 +74,38 @@ class Client:
         """Returns up to 1000 keys that start with `prefix` and sort after `after`, and whether more may follow."""
     def create(self, key: str, size: int) -> Room:
         """Allocates a write buffer of `size` bytes for `key`. Fill it, then seal it."""
-    def watch(self, prefix: str = "") -> Watch:
-        """Starts watching the keys that start with `prefix`."""
+    def watch(self, prefix: str = "", *, after: str | None = None) -> Watch:
+        """Starts watching the keys that start with `prefix`: now, or at the cursor `after`.
+
+        Raises `ValueError` for a text that is no cursor of this cluster. An outdated one gives a `missed` event.
+        """
+    def cursor(self, prefix: str = "") -> str:
+        """Returns the cursor from which a watch of `prefix` delivers all later changes."""
+    def scan_with_cursor(self, prefix: str = "") -> tuple[list[ObjectInfo], str]:
+        """Returns all entries under `prefix`, and the cursor from which a watch misses no later change.
+
+        That watch may repeat changes that the listing has already. Their versions tell.
+        """
+    def create_feed(
+        self,
+        name: str,
+        prefix: str,
+        *more_prefixes: str,
+        max_age: float | None = None,
+        max_bytes: int | None = None,
+        consumer: str | None = None,
+    ) -> None:
+        """Creates a feed of the keys with these prefixes, or changes the limits and the consumer of an existing one.
+
+        It keeps unacknowledged events for `max_age` seconds and up to `max_bytes`, by default 7 days and 256 MiB.
+        This call needs admin rights. `consumer` names a client key that may read the feed too.
+        """
+    def feed(self, name: str) -> Feed:
+        """Starts reading a feed at its acknowledged position. Raises `ValueError` if there is no such feed."""
+    def feeds(self) -> list[FeedInfo]:
+        """Returns the settings and the lag of each feed."""
+    def delete_feed(self, name: str) -> bool:
+        """Deletes a feed with its events, and returns whether it existed."""
     def capacity(self) -> dict[str, int]:
         """Returns the size and usage of one server's store, preferably the one on this machine.
 
@@ -84,7 +115,10 @@ class Client:
     def _addresses(self) -> list[str]: ...
     def _is_closed(self) -> bool: ...
     def _for_event_loop(self) -> tuple[Client, Completions]: ...
-    def _next_event(self, watch: Watch) -> Event: ...
+    def _fetch_events(self, watch: Watch) -> object: ...
+    def _acknowledge(self, feed: Feed, cursor: str | None) -> object: ...
+    def _mirror(self, prefix: str) -> Mirror: ...
+    def _await_change(self, mirror: Mirror, timeout: float | None) -> object: ...
     def _scan_page(self, prefix: str, delimiter: str, after: str | None) -> tuple[list[ObjectInfo], bool]: ...
     def __contains__(self, key: str, /) -> bool: ...
     def __getitem__(self, key: str, /) -> Object: ...
@@ -196,14 +230,16 @@ class Room:
 
 @final
 class Event:
-    """A write or delete of a key. If `missed` is true, some events may have been lost: read the keys again."""
+    """A write, delete or expiry of a key. If `missed` is true, some events were lost: read the keys again."""
 
-    @staticmethod
-    def _missed() -> Event: ...
     @property
     def key(self) -> str | None: ...
     @property
-    def version(self) -> int: ...
+    def version(self) -> int:
+        """The version that the write or the delete has created."""
+    @property
+    def time(self) -> datetime | None:
+        """The time of the change, in UTC; `None` if `missed` is true."""
     @property
     def size(self) -> int | None:
         """The size of the new object in bytes; `None` if `deleted` or `missed` is true."""
@@ -212,14 +248,39 @@ class Event:
     @property
     def missed(self) -> bool: ...
 
-@final
 class Watch:
-    """A blocking iterator over the changes of the keys with a prefix. It ends when its client is closed."""
+    """A blocking iterator over the changes of the keys with a prefix. It ends when it or its client is closed."""
 
+    @property
+    def cursor(self) -> str:
+        """The position after the last returned event. Pass it to `watch` as `after` to continue there."""
+    def close(self) -> None:
+        """Ends the iteration, also in other threads. `cursor` stays readable."""
+    def _take(self) -> Event | None: ...
     def next(self, timeout: float | None = None) -> Event | None:
         """Returns the next event, or `None` if none arrives within `timeout` seconds."""
     def __iter__(self) -> Iterator[Event]: ...
     def __next__(self) -> Event: ...
+
+@final
+class Feed(Watch):
+    """A blocking iterator over the unacknowledged changes of a feed."""
+
+    def acknowledge(self, cursor: str | None = None) -> None:
+        """Releases the events that were returned so far, or those before `cursor`."""
+
+@final
+class Mirror:
+    """The native part of `starstore.Mirror`."""
+
+    def get(self, key: str) -> Object | None: ...
+    def keys(self) -> list[str]: ...
+    def error(self) -> Exception | None: ...
+    def snapshot(self) -> list[tuple[str, Object]]: ...
+    def wait(self, timeout: float | None) -> bool: ...
+    def take_change(self) -> bool: ...
+    def close(self) -> None: ...
+    def __len__(self) -> int: ...
 
 def fast_checksum(block: bytes) -> bytes: ...
 def push_model(client: Client, name: str, path: str) -> int: ...

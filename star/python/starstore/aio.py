@@ -14,10 +14,12 @@ from typing import TYPE_CHECKING, Any, TypeVar, Unpack
 from weakref import WeakKeyDictionary
 
 from . import _native, arrays, objects
-from .aio_watch import AsyncWatch, Subscription, subscribe
+from .aio_watch import AsyncFeed, AsyncWatch
 from .client import CacheOption, Client, Transport
 from .client import connect as connect_blocking
 from .event_loop import Operations
+from .feeds import FeedInfo
+from .mirror import AsyncMirror
 from .options import WriteOptions
 
 if TYPE_CHECKING:
@@ -27,7 +29,6 @@ if TYPE_CHECKING:
     from ._native import Object, ObjectInfo
 
 T = TypeVar("T")
-LoopState = tuple[Operations, list[Subscription]]
 
 
 class AsyncClient:
@@ -39,23 +40,23 @@ class AsyncClient:
     def __init__(self, client: Client) -> None:
         #: The blocking client, which has the same connections.
         self.client = client
-        self._loops: WeakKeyDictionary[asyncio.AbstractEventLoop, LoopState] = WeakKeyDictionary()
+        self._loops: WeakKeyDictionary[asyncio.AbstractEventLoop, Operations] = WeakKeyDictionary()
         self._is_closed = False
 
     def _check_open(self) -> None:
         if self._is_closed:
             raise RuntimeError("this client is closed: connect again")
 
-    def _loop_state(self) -> LoopState:
-        self._check_open()
-        loop = asyncio.get_running_loop()
-        state = self._loops.get(loop)
-        if state is None or state[0].process != os.getpid():
-            state = self._loops[loop] = Operations(self.client), []
-        return state
+    def _has_ended(self) -> bool:
+        return self._is_closed or self.client._is_closed()
 
     def _start(self, call: Callable[[_native.Client], T]) -> asyncio.Future[T]:
-        return self._loop_state()[0].start(call)
+        self._check_open()
+        loop = asyncio.get_running_loop()
+        operations = self._loops.get(loop)
+        if operations is None or operations.process != os.getpid():
+            operations = self._loops[loop] = Operations(self.client)
+        return operations.start(call)
 
     def __reduce__(self) -> tuple[type[AsyncClient], tuple[Client]]:
         return type(self), (self.client,)
@@ -67,9 +68,9 @@ class AsyncClient:
         self.close()
 
     def close(self) -> None:
-        """Refuses further requests, and ends waits and watches. Writes in flight continue, and `client` stays open."""
+        """Refuses further requests, and ends waits, watches and mirrors. Begun writes continue. `client` stays open."""
         self._is_closed = True
-        for operations, _ in list(self._loops.values()):
+        for operations in list(self._loops.values()):
             operations.close()
         self._loops.clear()
 
@@ -175,14 +176,51 @@ class AsyncClient:
         """Returns the size and usage of one server's store. See `starstore.Client.capacity`."""
         return await self._start(lambda client: client.capacity())
 
-    def watch(self, prefix: str = "") -> AsyncWatch:
-        """Returns the changes of the keys that start with `prefix`, for `async for`."""
+    def watch(self, prefix: str = "", *, after: str | None = None) -> AsyncWatch:
+        """Returns the changes of the keys that start with `prefix`, for `async for`. See `starstore.Client.watch`."""
         self._check_open()
-        return AsyncWatch(
-            lambda prefix: subscribe(*self._loop_state(), prefix),
-            prefix,
-            lambda: self._is_closed or self.client._is_closed(),
+        return AsyncWatch(self._start, lambda client: client.watch(prefix, after=after), self._has_ended)
+
+    async def cursor(self, prefix: str = "") -> str:
+        """Returns the cursor from which a watch of `prefix` delivers all later changes."""
+        return await self._start(lambda client: client.cursor(prefix))
+
+    async def scan_with_cursor(self, prefix: str = "") -> tuple[list[ObjectInfo], str]:
+        """Returns a listing, and the cursor that continues it. See `starstore.Client.scan_with_cursor`."""
+        return await self._start(lambda client: client.scan_with_cursor(prefix))
+
+    async def mirror(self, prefix: str = "") -> AsyncMirror:
+        """Loads the objects under `prefix` into a read-only mapping that stays current."""
+        return AsyncMirror(await self._start(lambda client: client._mirror(prefix)), self._start)
+
+    async def create_feed(
+        self,
+        name: str,
+        prefix: str,
+        *more_prefixes: str,
+        max_age: float | None = None,
+        max_bytes: int | None = None,
+        consumer: str | None = None,
+    ) -> None:
+        """Creates a feed, or changes its limits and its consumer. See `starstore.Client.create_feed`."""
+        await self._start(
+            lambda client: client.create_feed(
+                name, prefix, *more_prefixes, max_age=max_age, max_bytes=max_bytes, consumer=consumer
+            )
         )
+
+    def feed(self, name: str) -> AsyncFeed:
+        """Returns the unacknowledged changes of a feed, for `async for`."""
+        self._check_open()
+        return AsyncFeed(self._start, lambda client: client.feed(name), self._has_ended)
+
+    async def feeds(self) -> list[FeedInfo]:
+        """Returns the settings and the lag of each feed."""
+        return await self._start(lambda client: client.feeds())
+
+    async def delete_feed(self, name: str) -> bool:
+        """Deletes a feed with its events, and returns whether it existed."""
+        return await self._start(lambda client: client.delete_feed(name))
 
 
 async def connect(

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Literal, Unpack
 
 from . import _native, arrays, objects
 from .errors import NotInPlaceError
+from .mirror import Mirror
 from .options import WriteOptions
 
 if TYPE_CHECKING:
@@ -89,6 +90,10 @@ class Client(_native.Client):
         while page:
             yield from page
             page, more = self._scan_page(prefix, delimiter, page[-1].key) if more else ([], False)
+
+    def mirror(self, prefix: str = "") -> Mirror:
+        """Loads the objects under `prefix` into a read-only mapping that stays current."""
+        return Mirror(self._mirror(prefix))
 
     def get_in_place(self, key: str) -> _native.Object:
         """Returns the object in shared memory. Raises `NotInPlaceError` if only a copy is available, or `KeyError`."""

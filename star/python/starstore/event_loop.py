@@ -6,11 +6,17 @@ import asyncio
 import os
 from collections.abc import Callable
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, Protocol, TypeVar
 
 from . import _native
 
 T = TypeVar("T")
+
+
+class Start(Protocol):
+    """Starts an operation of a client in the running event loop."""
+
+    def __call__(self, call: Callable[[_native.Client], T], /) -> asyncio.Future[T]: ...
 
 
 class Operations:

@@ -7,6 +7,7 @@ import gc
 import os
 import pickle
 import signal
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -14,7 +15,6 @@ from conftest import Cluster, running
 from times import TIMEOUT
 
 import starstore.aio
-from starstore.aio_watch import Mailbox
 
 
 def test_operations_run_concurrently(cluster: Cluster) -> None:
@@ -122,17 +122,14 @@ def test_more_watches_than_a_server_allows_get_their_own_events_and_end_when_dro
     asyncio.run(work())
 
 
-def test_a_slow_watcher_learns_that_it_missed_events(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_slow_watcher_misses_no_event(cluster: Cluster) -> None:
     async def work() -> None:
         store = await starstore.aio.connect(*cluster.addresses, timeout=TIMEOUT)
         async with store.watch("aios/") as slow:
-            await store.set_many({f"aios/{number}": b"" for number in range(4)})
-            async with asyncio.timeout(60):
-                while len(slow._mailbox.items) != 2 or not getattr(slow._mailbox.items[0], "missed", False):
-                    await asyncio.sleep(0.01)
-            assert [(await anext(slow)).missed for _ in range(2)] == [True, False]
+            written = await store.set_many({f"aios/{number}": b"" for number in range(20_000)})
+            events = [await anext(slow) for _ in written]
+        assert {event.key: event.version for event in events} == written
 
-    monkeypatch.setattr("starstore.aio_watch.QUEUED_MAX", 3)
     asyncio.run(work())
 
 
@@ -167,10 +164,22 @@ def test_a_client_works_in_later_event_loops_and_after_a_fork(store: starstore.C
     assert asyncio.run(pickle.loads(pickle.dumps(client)).read("aiof/k")) == b"3"
 
 
-def test_a_watch_does_not_raise_the_errors_of_a_past_outage() -> None:
-    mailbox, errors = Mailbox(""), [starstore.UnavailableError(number) for number in range(2)]
-    for error in errors:
-        mailbox.put(error)
-    assert list(mailbox.items) == errors[1:]
-    mailbox.put(starstore.Event._missed())
-    assert list(mailbox.items) == [starstore.Event._missed()]
+@pytest.mark.timed
+def test_a_watch_does_not_raise_the_errors_of_a_past_outage(tmp_path: Path) -> None:
+    flags = ("--data", str(tmp_path / "data"))
+    clusters = [Cluster(1, (), tmp_path, *flags)]
+
+    async def work() -> None:
+        store = await starstore.aio.connect(*clusters[0].addresses, timeout=3)
+        async with store.watch("outage/") as waiting, store.watch("outage/") as idle:
+            clusters[0].stop()
+            with pytest.raises(starstore.UnavailableError):
+                await anext(waiting)
+            clusters.append(Cluster(1, (), tmp_path, *flags, port=clusters[0].port))
+            clusters[1].connect()["outage/k"] = b""
+            assert [(await anext(changes)).key for changes in (waiting, idle)] == ["outage/k"] * 2
+
+    try:
+        asyncio.run(work())
+    finally:
+        clusters[-1].stop()
