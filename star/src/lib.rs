@@ -50,4 +50,7 @@ mod manual {
 
     #[doc = include_str!("../../docs/use/cache.md")]
     struct CachePage;
+
+    #[doc = include_str!("../../docs/use/changes.md")]
+    struct ChangesPage;
 }

@@ -1,27 +1,23 @@
-//! Notices of what changes in a server's store.
+//! Subscriptions, cursors, feeds and mirrors, at servers in the test's process.
 
-use std::{
-    collections::BTreeSet,
-    sync::{
-        Arc, OnceLock,
-        atomic::{AtomicBool, Ordering},
-    },
-    time::Duration,
-};
+use std::{collections::BTreeSet, time::Duration};
 
 use bytes::Bytes;
-use star::{Event, Options, StarClient, StarCluster, Subscription};
+use star::{
+    BlockingClient, CasOutcome, ClientError, Condition, Cursor, ErrorCode, Event, FeedConfig, Mirror, Options,
+    StarClient, StarCluster, Subscription,
+};
 use star_core::{
-    Clock, Time, Version,
-    message::{Condition, Notice},
+    Epoch, StarId,
+    message::{FeedAction, FeedName, ObjectRequest, ShardPosition},
     network::ClientOptions,
 };
 use star_test_support::{block_on, time_limit};
 
 use crate::long_lease;
 
-/// More changes than a server remembers.
-const MANY: usize = 17;
+/// The changes of so many keys of 1,000 bytes exceed a server's log.
+const FLOOD_KEYS: usize = 40_000;
 
 async fn client(addrs: &[String]) -> StarClient {
     let network = ClientOptions { request_timeout: time_limit(), ..ClientOptions::default() };
@@ -33,48 +29,75 @@ fn addrs(cluster: &StarCluster) -> Vec<String> {
     cluster.servers().map(|server| server.addr().to_owned()).collect()
 }
 
-#[allow(clippy::disallowed_methods, reason = "a thread of the test, while others work")]
-fn pause(time: Duration) {
-    std::thread::sleep(time);
-}
-
 async fn next(subscription: &mut Subscription) -> Event {
     tokio::time::timeout(time_limit(), subscription.next()).await.expect("something happens").expect("an answer")
 }
 
-fn changed(key: &str, version: u64, value_bytes: Option<u64>) -> Event {
-    Event::Changed(Notice { key: key.into(), version: Version(version), value_bytes })
+/// Returns the key, the version and the size of the next event, which must be a change.
+async fn next_change(subscription: &mut Subscription) -> (String, u64, Option<u64>) {
+    let Event::Changed(change) = next(subscription).await else { panic!("changes were missed") };
+    (change.key.into(), change.version.0, change.value_bytes)
+}
+
+/// Returns the keys of the next events, which must be changes of different keys.
+async fn next_keys(subscription: &mut Subscription, count: usize) -> BTreeSet<String> {
+    let mut keys = BTreeSet::new();
+    for _ in 0..count {
+        let (key, ..) = next_change(subscription).await;
+        assert!(keys.insert(key), "an event was repeated");
+    }
+    keys
+}
+
+async fn write_all(client: &StarClient, keys: impl Iterator<Item = String>) -> BTreeSet<String> {
+    let keys: Vec<_> = keys.collect();
+    for part in keys.chunks(500) {
+        let objects: Vec<_> = part.iter().map(|key| (key.as_str(), Bytes::from_static(b"v"))).collect();
+        client.set_many(&objects).await.expect("writes");
+    }
+    keys.into_iter().collect()
+}
+
+async fn write_some(client: &StarClient, prefix: &str) -> BTreeSet<String> {
+    write_all(client, (0..40).map(|number| format!("{prefix}{number}"))).await
+}
+
+/// Writes more changes than the log holds, of 1,000 keys.
+async fn flood(client: &StarClient, prefix: &str) {
+    write_all(client, (0..FLOOD_KEYS).map(|number| format!("{prefix}{:01000}", number % 1000))).await;
+}
+
+#[track_caller]
+fn assert_bad_request<T>(result: Result<T, ClientError>, text: &str) {
+    let error = result.err().expect("a refusal");
+    assert!(error.has_code(ErrorCode::BadRequest) && error.to_string().contains(text), "{error}");
 }
 
 #[test]
-fn each_change_is_told_once_and_in_order() {
+fn each_change_has_one_event_in_order() {
     block_on(async {
         let cluster = long_lease::cluster(3).await;
         let client = client(&addrs(&cluster)).await;
         client.set("a/before", "seen by nobody").await.expect("a write");
-        // Of that server, too: it may apply a write a moment after its origin has.
-        let end = Clock.now() + time_limit();
-        let capacity = || async { client.capacity().await.expect("an answer").objects };
-        while capacity().await == 0 {
-            assert!(Clock.now() < end, "the server does not apply the write");
-        }
         let mut some = client.subscribe("a/").await.expect("an answer");
         let mut all = client.subscribe("").await.expect("an answer");
         for (key, value) in [("a/1", "one"), ("b/1", "other"), ("a/1", "longer")] {
             client.set(key, value).await.expect("a write");
         }
-        client.delete("a/1", Condition::Always).await.expect("an answer");
+        let Ok(Some(CasOutcome::Written(deleted))) = client.delete("a/1", Condition::Always).await else {
+            panic!("no delete")
+        };
+        for (version, size) in [(1, Some(3)), (2, Some(6)), (deleted.0, None)] {
+            assert_eq!(next_change(&mut some).await, ("a/1".to_owned(), version, size));
+        }
+        assert_eq!(deleted.0, 3);
         let mut room = client.create("a/room", 70_000).await.expect("there is room");
         room.fill(1);
-        room.seal().await.expect("it is sealed");
-        let a = |version, bytes| changed("a/1", version, bytes);
-        for wanted in [a(1, Some(3)), a(2, Some(6)), a(2, None), changed("a/room", 1, Some(70_000))] {
-            assert_eq!(next(&mut some).await, wanted);
-        }
+        let sealed = room.seal().await.expect("it is sealed");
+        assert_eq!(next_change(&mut some).await, ("a/room".to_owned(), sealed.0, Some(70_000)));
         let mut keys = Vec::new();
         for _ in 0..5 {
-            let Event::Changed(notice) = next(&mut all).await else { panic!("nothing was missed") };
-            keys.push(notice.key);
+            keys.push(next_change(&mut all).await.0);
         }
         keys.sort_unstable();
         assert_eq!(keys, ["a/1", "a/1", "a/1", "a/room", "b/1"]);
@@ -82,143 +105,220 @@ fn each_change_is_told_once_and_in_order() {
 }
 
 #[test]
-fn who_is_slow_misses_some_and_goes_on() {
+fn the_cursor_after_each_event_continues_with_exactly_the_rest() {
+    block_on(async {
+        let cluster = long_lease::spread_cluster(3, 2).await;
+        let client = client(&addrs(&cluster)).await;
+        let old = write_some(&client, "k/old/").await;
+        let (listing, mut cursor) = client.list_with_cursor("k/").await.expect("a listing");
+        assert!(listing.entries.iter().map(|entry| &entry.key).eq(&old));
+        let mut left = write_some(&client, "k/").await;
+        while !left.is_empty() {
+            let mut subscription = client.subscribe_after("k/", &cursor).await.expect("an answer");
+            let (key, ..) = next_change(&mut subscription).await;
+            assert!(left.remove(&key), "{key} was repeated");
+            cursor = subscription.cursor().to_string().parse().expect("a cursor");
+        }
+    });
+}
+
+#[test]
+fn only_the_subscriber_of_a_flooded_prefix_has_a_gap() {
     block_on(async {
         let cluster = long_lease::cluster(1).await;
         let client = client(&addrs(&cluster)).await;
-        let mut slow = client.subscribe("").await.expect("an answer");
-        let keys: Vec<String> = (0..1024).map(|number| format!("key-{number}")).collect();
-        let objects: Vec<(&str, Bytes)> = keys.iter().map(|key| (key.as_str(), Bytes::from_static(b"v"))).collect();
-        for _ in 0..MANY {
-            client.set_many(&objects).await.expect("writes");
-        }
-        client.set("last", "v").await.expect("a write");
+        let mut quiet = client.subscribe("quiet/").await.expect("an answer");
+        let mut slow = client.subscribe("busy/").await.expect("an answer");
+        client.set("quiet/1", "v").await.expect("a write");
+        flood(&client, "busy/").await;
+        client.set("busy/last", "v").await.expect("a write");
+        assert_eq!(next_change(&mut quiet).await.0, "quiet/1");
+
+        let before_gap = slow.cursor();
         assert_eq!(next(&mut slow).await, Event::Missed);
-        let mut told = 0;
-        while next(&mut slow).await != changed("last", 1, Some(1)) {
-            told += 1;
+        let mut after_gap = client.subscribe_after("busy/", &slow.cursor()).await.expect("an answer");
+        for subscription in [&mut slow, &mut after_gap] {
+            while next_change(subscription).await.0 != "busy/last" {}
         }
-        assert!((16_000..MANY * 1024).contains(&told), "{told}");
-        client.set("more", "v").await.expect("a write");
-        assert_eq!(next(&mut slow).await, changed("more", 1, Some(1)), "no more was missed");
+        let mut again = client.subscribe_after("busy/", &before_gap).await.expect("an answer");
+        assert_eq!(again.cursor(), before_gap, "the cursor stays before a gap until that is returned");
+        assert_eq!(next(&mut again).await, Event::Missed);
     });
 }
 
 #[test]
-fn a_subscription_goes_on_at_another_server() {
+fn a_foreign_cursor_is_refused_and_one_of_another_history_has_one_gap() {
+    block_on(async {
+        let other_cluster = long_lease::cluster(1).await;
+        let foreign = client(&addrs(&other_cluster)).await.cursor("").await.expect("a cursor");
+        let cluster = long_lease::spread_cluster(3, 2).await;
+        let client = client(&addrs(&cluster)).await;
+        assert_bad_request(client.subscribe_after("", &foreign).await, "cluster");
+        client.create_feed("f", FeedConfig::new("")).await.expect("a feed");
+        assert_bad_request(client.acknowledge("f", &foreign).await, "cluster");
+
+        let now = client.cursor("").await.expect("a cursor");
+        let mut outdated = Cursor::new(now.cluster());
+        for position in now.positions() {
+            outdated.set(ShardPosition { history: Epoch(0), ..*position });
+        }
+        let mut subscription = client.subscribe_after("", &outdated).await.expect("an answer");
+        assert_eq!(next(&mut subscription).await, Event::Missed);
+        let written = write_some(&client, "k").await;
+        assert_eq!(next_keys(&mut subscription, written.len()).await, written);
+    });
+}
+
+/// Each server returns with an empty store, so it has only what it has copied from the others.
+#[test]
+fn no_change_is_missed_or_repeated_while_servers_come_and_go() {
+    block_on(async {
+        let mut cluster = long_lease::spread_cluster(5, 3).await;
+        let client = client(&addrs(&cluster)).await;
+        let mut current = client.subscribe("k/").await.expect("an answer");
+        let mut slow = client.subscribe("k/").await.expect("an answer");
+        let mut all = BTreeSet::new();
+        for name in ["a", "b", "d"] {
+            let mut written = write_some(&client, &format!("k/{name}/before/")).await;
+            assert!(cluster.stop_server(name));
+            written.extend(write_some(&client, &format!("k/{name}/during/")).await);
+            assert_eq!(next_keys(&mut current, written.len()).await, written);
+            cluster.start_again(name).await.expect("it comes back");
+            all.extend(written);
+        }
+        assert_eq!(next_keys(&mut slow, all.len()).await, all);
+    });
+}
+
+#[test]
+fn a_feed_continues_after_what_was_acknowledged() {
+    block_on(async {
+        let cluster = long_lease::spread_cluster(3, 2).await;
+        let client = client(&addrs(&cluster)).await;
+        assert_bad_request(client.read_feed("f").await, "does not exist");
+        assert_bad_request(client.create_feed("a b", FeedConfig::new("")).await, "name");
+        assert_bad_request(client.subscribe("").await.expect("an answer").acknowledge().await, "only a feed");
+        client.set("k/before", "v").await.expect("a write");
+        client.create_feed("f", FeedConfig::new("k/")).await.expect("a feed");
+        let written = write_some(&client, "k/").await;
+        write_some(&client, "other/").await;
+
+        let mut first = client.read_feed("f").await.expect("an answer");
+        let mut done = next_keys(&mut first, 5).await;
+        let early = first.cursor();
+        done.extend(next_keys(&mut first, 10).await);
+        first.acknowledge().await.expect("an answer");
+        client.acknowledge("f", &early).await.expect("an earlier cursor changes nothing");
+        next_keys(&mut first, 10).await;
+        let feeds = client.feeds().await.expect("an answer");
+        assert_eq!(feeds.iter().map(|feed| (&*feed.name, feed.pending)).collect::<Vec<_>>(), [("f", 25)]);
+        let mut second = client.read_feed("f").await.expect("an answer");
+        assert_eq!(next_keys(&mut second, 25).await, &written - &done);
+
+        assert_eq!(client.delete_feed("f").await, Ok(true));
+        assert_eq!(client.delete_feed("f").await, Ok(false));
+        assert_eq!(client.feeds().await, Ok(Vec::new()));
+        assert_bad_request(second.acknowledge().await, "does not exist");
+        assert_bad_request(second.next().await, "does not exist");
+    });
+}
+
+#[test]
+fn repeating_a_creation_completes_a_feed() {
+    block_on(async {
+        let cluster = long_lease::spread_cluster(3, 2).await;
+        let client = client(&addrs(&cluster)).await;
+        let action = FeedAction::Create(FeedConfig::new("k/"));
+        let in_one_shard = ObjectRequest::Feed { star: StarId(0), feed: FeedName::new("f"), action };
+        client.call(in_one_shard.into()).await.expect("an answer");
+        assert_bad_request(client.read_feed("f").await, "did not finish");
+        client.create_feed("f", FeedConfig::new("k/")).await.expect("a feed");
+        let written = write_some(&client, "k/").await;
+        assert_eq!(next_keys(&mut client.read_feed("f").await.expect("an answer"), written.len()).await, written);
+    });
+}
+
+#[test]
+fn a_feed_outlasts_the_log_and_has_a_gap_only_beyond_its_limit() {
+    block_on(async {
+        let cluster = long_lease::cluster(1).await;
+        let client = client(&addrs(&cluster)).await;
+        client.create_feed("large", FeedConfig::new("k/")).await.expect("a feed");
+        client.create_feed("small", FeedConfig { bytes_max: 1 << 20, ..FeedConfig::new("k/") }).await.expect("a feed");
+        flood(&client, "k/").await;
+        let mut large = client.read_feed("large").await.expect("an answer");
+        let mut versions = std::collections::BTreeMap::new();
+        for _ in 0..FLOOD_KEYS {
+            let (key, version, _) = next_change(&mut large).await;
+            assert!(versions.insert(key, version) < Some(version));
+        }
+        let mut small = client.read_feed("small").await.expect("an answer");
+        assert_eq!(next(&mut small).await, Event::Missed);
+        small.acknowledge().await.expect("an answer");
+        next_change(&mut client.read_feed("small").await.expect("an answer")).await;
+    });
+}
+
+async fn wait_for_keys(mirror: &mut Mirror, wanted: &BTreeSet<String>) {
+    while !mirror.keys().iter().eq(wanted) {
+        tokio::time::timeout(time_limit(), mirror.changed()).await.expect("the mirror changes");
+    }
+}
+
+#[test]
+fn a_mirror_follows_writes_and_deletes_across_a_failover() {
     block_on(async {
         let mut cluster = long_lease::cluster(3).await;
         let client = client(&addrs(&cluster)).await;
-        let mut subscription = client.subscribe("k").await.expect("an answer");
-        client.set("k", "one").await.expect("a write");
-        assert_eq!(next(&mut subscription).await, changed("k", 1, Some(3)));
-        // The server that rooms are at is the one that is watched: that of the mapped store that this client reads.
-        let room = client.create("room", 1 << 20).await.expect("there is room");
-        let mut watched = None;
-        for server in cluster.servers() {
-            let one = StarClient::connect(&[server.addr().to_owned()], Options::one_server()).await.expect("an answer");
-            if one.capacity().await.expect("an answer").room_bytes > 0 {
-                watched = Some(server.name().to_owned());
-            }
-        }
-        drop(room);
-        assert!(cluster.stop_server(&watched.expect("a server has the room")));
-        let writer = async {
-            // Whether it began to listen before a write, only a notice tells.
-            loop {
-                client.set("k", "again").await.expect("a write");
-                tokio::time::sleep(Duration::from_millis(20)).await;
-            }
-        };
-        let told = tokio::select! {
-            told = async { (next(&mut subscription).await, next(&mut subscription).await) } => told,
-            () = writer => unreachable!("it writes for good"),
-        };
-        assert!(matches!(told, (Event::Missed, Event::Changed(Notice { value_bytes: Some(5), .. }))), "{told:?}");
-        assert!(client.get("k").await.expect("a read").is_some());
+        let mut keys = write_all(&client, (0..600).map(|number| format!("m/{number}"))).await;
+        client.set("other", "v").await.expect("a write");
+        let mut mirror = client.mirror("m/").await.expect("a mirror");
+        assert!(mirror.snapshot().keys().eq(&keys));
+        assert!(cluster.stop_server("a"));
+        client.delete("m/1", Condition::Always).await.expect("a delete");
+        keys.remove("m/1");
+        let large = Bytes::from(vec![7; 5 << 20]);
+        client.put("m/large", large.clone(), star::WriteOptions::default(), Condition::Always).await.expect("a write");
+        keys.insert("m/large".to_owned());
+        wait_for_keys(&mut mirror, &keys).await;
+        assert!(mirror.get("m/large").is_some_and(|object| *object.value == *large));
+        assert_eq!(mirror.last_error(), None);
     });
 }
 
-/// Writes keys of its own until it is told to stop, in a thread and with a client of its own; each with when its write began.
-fn write_all_the_time(addrs: Vec<String>, is_over: Arc<AtomicBool>) -> std::thread::JoinHandle<Vec<(String, Time)>> {
-    std::thread::spawn(move || {
-        block_on(async {
-            let client = client(&addrs).await;
-            let mut written = Vec::new();
-            while !is_over.load(Ordering::Relaxed) {
-                let (key, began) = (format!("all/{}", written.len()), Clock.now());
-                client.set(&key, "v").await.expect("a write");
-                written.push((key, began));
-            }
-            written
-        })
-    })
-}
-
-/// Returns the keys that have an event.
-fn changed_keys(events: &[(Event, Time)]) -> BTreeSet<&str> {
-    let keys = events.iter().filter_map(|(event, _)| match event {
-        Event::Changed(notice) => Some(notice.key.as_str()),
-        Event::Missed => None,
+/// The mirror's runtime stands still while another one floods the prefix.
+#[test]
+fn a_mirror_reloads_after_a_gap() {
+    let cluster = block_on(long_lease::cluster(1));
+    let options = Options { give_up_after: time_limit(), ..Options::default() };
+    let paused = BlockingClient::connect(&addrs(&cluster), options).expect("the cluster answers");
+    paused.set("m/gone", "v").expect("a write");
+    let mut mirror = paused.wait(paused.client().expect("a client").mirror("m/")).flatten().expect("a mirror");
+    let keys = block_on(async {
+        let client = client(&addrs(&cluster)).await;
+        client.delete("m/gone", Condition::Always).await.expect("a delete");
+        client.set("m/early", "v").await.expect("a write");
+        flood(&client, "m/").await;
+        client.list_with_cursor("m/").await.expect("a listing").0.entries.into_iter().map(|entry| entry.key).collect()
     });
-    keys.collect()
-}
-
-/// Returns the writes that have no event, and that began after the last [`Event::Missed`].
-fn unreported<'a>(written: &'a [(String, Time)], events: &[(Event, Time)]) -> Vec<&'a (String, Time)> {
-    let keys = changed_keys(events);
-    let last_gap = events.iter().rev().find(|(event, _)| *event == Event::Missed).map_or(Time::ZERO, |(_, at)| *at);
-    written.iter().filter(|(key, began)| !keys.contains(key.as_str()) && *began > last_gap).collect()
-}
-
-/// Collects events with their arrival times, until `written` is set and the subscription is idle.
-///
-/// While a write is still unreported it waits for a minute, because a loaded machine can delay events.
-async fn hear(mut subscription: Subscription, written: &OnceLock<Vec<(String, Time)>>) -> Vec<(Event, Time)> {
-    let (mut heard, mut deadline) = (Vec::new(), None);
-    loop {
-        match tokio::time::timeout(Duration::from_secs(6), subscription.next()).await {
-            Ok(event) => heard.push((event.expect("an answer"), Clock.now())),
-            Err(_) => {
-                let Some(written) = written.get() else { continue };
-                let deadline = *deadline.get_or_insert_with(|| Clock.now() + Duration::from_mins(1));
-                if unreported(written, &heard).is_empty() || Clock.now() >= deadline {
-                    return heard;
-                }
-            }
-        }
-    }
+    paused.wait(wait_for_keys(&mut mirror, &keys)).expect("a runtime");
 }
 
 #[test]
-fn no_change_is_missed_in_silence_while_servers_come_and_go() {
-    let mut cluster = block_on(long_lease::spread_cluster(5, 3));
-    let addrs = addrs(&cluster);
-    let is_over = Arc::new(AtomicBool::new(false));
-    let written = Arc::new(OnceLock::new());
-    let (ready, is_ready) = std::sync::mpsc::channel();
-    let listener = std::thread::spawn({
-        let (addrs, written) = (addrs.clone(), Arc::clone(&written));
-        move || {
-            block_on(async {
-                let subscription = client(&addrs).await.subscribe("all/").await.expect("an answer");
-                ready.send(()).expect("the test waits");
-                hear(subscription, &written).await
-            })
+fn a_shard_without_a_server_is_an_error_and_no_gap() {
+    block_on(async {
+        let mut cluster = long_lease::cluster(1).await;
+        let mut subscription = loop {
+            let options = Options { give_up_after: Duration::from_secs(1), ..Options::default() };
+            if let Ok(client) = StarClient::connect(&addrs(&cluster), options).await
+                && let Ok(subscription) = client.subscribe("").await
+            {
+                break subscription;
+            }
+        };
+        assert!(cluster.stop_server("a"));
+        for _ in 0..2 {
+            assert!(subscription.next().await.is_err_and(|error| error.retry()));
         }
     });
-    is_ready.recv().expect("it listens");
-    let writer = write_all_the_time(addrs, Arc::clone(&is_over));
-    pause(Duration::from_secs(1));
-    for name in ["b", "d", "a"] {
-        assert!(cluster.stop_server(name));
-        pause(Duration::from_secs(1));
-        block_on(cluster.start_again(name)).expect("it comes back");
-    }
-    is_over.store(true, Ordering::Relaxed);
-    let written = written.get_or_init(|| writer.join().expect("it wrote"));
-    let heard = listener.join().expect("it listened");
-    let (told, silent) = (changed_keys(&heard), unreported(written, &heard));
-    assert!(silent.is_empty(), "{} of {} changes were missed in silence: {silent:?}", silent.len(), written.len());
-    assert!(told.len() * 2 > written.len(), "{} of {} changes were heard of", told.len(), written.len());
 }

@@ -78,13 +78,19 @@ pub(crate) fn compact_seeds() -> Vec<Vec<u8>> {
         seed::<ResponseBody>(r#"{"Many":[{"body":{"Value":{"version":1,"encoding":"Raw"}},"value_bytes":1}]}"#),
         seed::<ResponseBody>(r#"{"Keys":{"keys":["a","b"],"more":true}}"#),
         seed::<ResponseBody>(
-            r#"{"Notices":{"notices":[{"key":"a","version":1}],"missed":false,"next":{"life":1,"number":2}}}"#,
+            r#"{"Changes":{"changes":[{"key":"a","version":1,"time_ms":2,"seq":3,"s3_entry":"e"}],"missed":[0],
+                "next":{"cluster":1,"positions":[{"star":0,"history":1,"seq":3}]}}}"#,
+        ),
+        seed::<ResponseBody>(
+            r#"{"Object":{"Feeds":[{"name":"f","config":{"prefixes":["a"],"age_ms_max":1,"bytes_max":2},"pending":1,
+                "pending_bytes":2,"lag_ms":3,"used_percent":4,"has_gap":true}]}}"#,
         ),
         postcard_of(&ResponseBody::error(ErrorCode::NoLease, "no lease")),
         postcard_of(&ResponseBody::from(ObjectResponse::Runs(info(), runs()))),
         postcard_of(&Local::Create { key: Key::new("k"), encoding: Encoding::Raw, value_bytes: 1 << 20, lock: 1 }),
         seed::<Local>(
-            r#"{"Watch":{"prefix":"a","after":{"life":1,"number":2},"limit":5,"wait_ms":9,"wants_service":true}}"#,
+            r#"{"Watch":{"prefix":"a","feed":{"name":"f"},"after":{"cluster":1,"positions":[{"star":0,"history":1,"seq":3}]},
+                "stars":[0],"limit":5,"wait_ms":9}}"#,
         ),
         postcard_of(&Fault::FailLink { server: "a".into() }),
         seed::<Hello>(r#"{"cluster":"c","to":1,"server":2,"incarnation":3}"#),

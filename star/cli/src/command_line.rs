@@ -15,6 +15,7 @@ use crate::{
         copy::{CpArgs, SyncArgs},
         del::DelArgs,
         disk::DiskArgs,
+        feed::FeedArgs,
         get::GetArgs,
         index::IndexArgs,
         keys::KeysArgs,
@@ -121,6 +122,8 @@ pub(crate) enum Command {
     Sync(SyncArgs),
     /// Print changes as they happen
     Watch(WatchArgs),
+    /// Keep changes until they are read
+    Feed(FeedArgs),
     /// Show or clear this machine's cache of objects
     Cache(CacheArgs),
     /// Store models, and load them into Triton

@@ -13,7 +13,7 @@ const GROUPS: [Group; 5] = [
     Group { heading: "Servers", commands: &["up", "serve", "s3"] },
     Group {
         heading: "Objects",
-        commands: &["set", "get", "stat", "del", "ls", "cp", "sync", "watch", "cache", "model", "shell"],
+        commands: &["set", "get", "stat", "del", "ls", "cp", "sync", "watch", "feed", "cache", "model", "shell"],
     },
     Group {
         heading: "Administration",

@@ -64,6 +64,11 @@ fn the_cache_examples_work() {
 }
 
 #[test]
+fn the_watch_and_feed_examples_work() {
+    run_examples("docs/use/changes.md");
+}
+
+#[test]
 fn the_files_examples_work() {
     run_examples("docs/use/files.md");
 }

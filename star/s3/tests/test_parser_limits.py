@@ -532,7 +532,7 @@ TABLE: dict[str, tuple[Attempt, str, int]] = {
     "client's results": (response(b"\5", b"\2\0"), TOO_MANY, 64),
     "client's keys": (response(b"\4", b"\0", b"\0"), TOO_MANY, 64),
     "client's keys in a result": (response(b"\5\1\4", b"\0", b"\0\0"), TOO_MANY, 64),
-    "client's notices": (response(b"\x0b", bytes(3), bytes(3)), TOO_MANY, 64),
+    "client's changes": (response(b"\x0b", bytes(6), bytes(3)), TOO_MANY, 64),
     "client's runs": (response(RUNS_RESPONSE, bytes(3)), TOO_MANY, 64),
     "import response size": (command(IMPORT, reply=http(None)), "exceeds 16777216 bytes", 112),
     "import response elements": (command(IMPORT, reply=http(text("<a>@", b"<a/>", 15 * MIB))), "100000 elements", 112),

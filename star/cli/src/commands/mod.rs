@@ -8,6 +8,7 @@ pub(crate) mod config;
 pub(crate) mod copy;
 pub(crate) mod del;
 pub(crate) mod disk;
+pub(crate) mod feed;
 pub(crate) mod get;
 pub(crate) mod index;
 pub(crate) mod keys;
@@ -60,6 +61,7 @@ pub(crate) fn run(cli: Cli) -> CliResult {
         Command::Sync(args) => copy::sync(&global, &args),
         Command::Watch(args) => watch::run(&global, &args),
         Command::Webhook(args) => webhook::run(&global, &args),
+        Command::Feed(args) => feed::run(&global, &args),
         Command::Cache(args) => cache::run(&global, &args),
         Command::Model(args) => model::run(&global, &args),
         Command::Status(args) => status::run(&global, &args),
@@ -84,6 +86,7 @@ pub(crate) fn run(cli: Cli) -> CliResult {
 /// Returns whether a command prints any amount and does nothing else, so that it may end when its reader has seen enough.
 fn only_prints(command: &Command) -> bool {
     matches!(command, Command::Get(_) | Command::Ls(_) | Command::Watch(_) | Command::Completions(_))
+        || matches!(command, Command::Feed(args) if args.is_read())
 }
 
 /// Returns the name of a command that contacts no running cluster, and what it does instead. `star-lab` checks its own commands.

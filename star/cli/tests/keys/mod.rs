@@ -5,6 +5,7 @@ mod certificates;
 mod changes;
 pub(crate) mod cluster;
 mod connection;
+mod feeds;
 mod listings;
 mod operations;
 mod readers;

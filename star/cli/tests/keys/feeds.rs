@@ -1,0 +1,76 @@
+//! Who may create, read and acknowledge a feed, and what its reader sees.
+
+use serde_json::{Value, json};
+use star_core::{
+    StarId,
+    message::{FeedName, Local, ObjectRequest, Request, WatchRequest, frame::FrameKind},
+    object::SYSTEM_PREFIX,
+};
+
+use crate::keys::{
+    connection::{CODECS, Codec, compact, outcome, set},
+    server::Server,
+};
+
+fn keys_of(response: &Value) -> Vec<&str> {
+    response["notices"].as_array().expect("notices").iter().filter_map(|event| event["key"].as_str()).collect()
+}
+
+#[test]
+fn only_admins_manage_a_feed_and_only_its_consumer_reads_it() {
+    let server = Server::start(1, "auto", "");
+    let addr = &server.ports[0].addr;
+    let mut admin = server.log_in(addr, &server.cluster.new_key("admin", &["--admin"]));
+    let mut consumer = server.log_in(addr, &server.cluster.new_key("consumer", &["--read", "f/public/"]));
+    let mut other = server.log_in(addr, &server.cluster.new_key("other", &["--write", ""]));
+    let create = json!({"type": "CREATE_FEED", "star": 0, "feed": "f", "prefix": "f/", "consumer": "consumer"});
+    let delete = json!({"type": "DELETE_FEED", "star": 0, "feed": "f"});
+    let read = json!({"type": "WATCH", "feed": "f", "wait_ms": 0});
+    let list = json!({"type": "LIST_FEEDS", "star": 0});
+    admin.ok(&create);
+    admin.ok(&set("f/secret", "v"));
+    admin.ok(&set("f/public/1", "v"));
+    let all = admin.ok(&read);
+    assert_eq!(keys_of(&all), ["f/secret", "f/public/1"]);
+    let acknowledge = json!({"type": "ACK_FEED", "star": 0, "feed": "f", "cursor": all["next"]});
+    for codec in CODECS {
+        for request in [&create, &delete] {
+            assert_eq!(outcome(&consumer.ask(codec, request)), "FORBIDDEN", "{request}");
+        }
+        for request in [&create, &delete, &read, &acknowledge] {
+            assert_eq!(outcome(&other.ask(codec, request)), "FORBIDDEN", "{request}");
+        }
+        assert_eq!(other.ask(codec, &list)["feeds"], json!([]));
+        assert_eq!(consumer.ask(codec, &list)["feeds"][0]["pending"], 2);
+        assert_eq!(keys_of(&consumer.ask(codec, &read)), ["f/public/1"]);
+    }
+
+    // The server replaces the caller that a client names.
+    let feed = FeedName { name: "f".into(), caller: Some("consumer".into()) };
+    let forged = Request::from(ObjectRequest::ListFeeds { star: StarId(0), caller: feed.caller.clone() });
+    assert_eq!(other.exchange(&compact(FrameKind::Request, 1, &forged))["feeds"], json!([]));
+    let forged = Local::Watch(Box::new(WatchRequest { feed: Some(feed), limit: 9, ..WatchRequest::default() }));
+    assert_eq!(outcome(&other.exchange(&compact(FrameKind::Local, 1, &forged))), "FORBIDDEN");
+
+    consumer.ok(&acknowledge);
+    assert_eq!(admin.ok(&list)["feeds"][0]["pending"], 0);
+    admin.ok(&delete);
+    assert_eq!(outcome(&consumer.ask(Codec::Json, &read)), "NOT_FOUND");
+}
+
+#[test]
+fn only_admins_see_changes_of_system_keys() {
+    let server = Server::start(1, "auto", "");
+    let addr = &server.ports[0].addr;
+    let mut admin = server.log_in(addr, &server.cluster.new_key("admin", &["--admin"]));
+    let mut reader = server.log_in(addr, &server.cluster.new_key("reader", &["--read", ""]));
+    let watch = json!({"type": "WATCH", "prefix": SYSTEM_PREFIX, "wait_ms": 0});
+    admin.ok(&watch);
+    assert_eq!(outcome(&reader.ask(Codec::Json, &watch)), "FORBIDDEN");
+    admin.ok(&json!({"type": "CREATE_FEED", "star": 0, "feed": "f", "prefix": SYSTEM_PREFIX, "consumer": "reader"}));
+    let key = format!("{SYSTEM_PREFIX}bucket/#record");
+    admin.ok(&set(&key, "v"));
+    let read = json!({"type": "WATCH", "feed": "f", "wait_ms": 0});
+    assert_eq!(keys_of(&admin.ok(&read)), [key]);
+    assert_eq!(reader.ok(&read)["notices"], json!([]));
+}
