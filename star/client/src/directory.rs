@@ -251,11 +251,6 @@ impl Directory {
         groups
     }
 
-    /// Whether a server serves a star, as far as is known.
-    pub(super) fn serves(&self, server: &Server, star: StarId) -> bool {
-        self.serving(star).iter().any(|place| self.all[*place].name == server.name)
-    }
-
     fn serving_any(&self, star: Option<StarId>) -> &[usize] {
         star.map_or_default(|star| self.serving(star))
     }
