@@ -199,6 +199,9 @@ impl ListEntry {
     }
 }
 
+/// The run without chunks that every feed references, so that a [`Catalog`] knows whether its shard has a feed. It is stored.
+pub const FEED_RUN: RunId = RunId::new(0x5be1_07c4_9a3d_62f8 << 64);
+
 /// The upper half of the run id of every guard. It is stored.
 const GUARD_MARK: u128 = 0x9d4e_61b7_c2a8_f053;
 

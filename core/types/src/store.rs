@@ -235,7 +235,7 @@ pub trait Space {
     /// Like [`Space::has_disk_room`], but measures the disk again for a large value.
     fn has_disk_room_for(&self, value_bytes: usize) -> bool;
 
-    /// Removes up to `count` objects of a star that this server no longer holds, and returns how many. Watchers are not told.
+    /// Removes up to `count` objects of a star that this server no longer holds, and returns how many.
     fn drop_objects(&mut self, star: StarId, count: usize) -> usize;
 
     /// Frees nearly all disk space of removed objects, even while the server is busy.

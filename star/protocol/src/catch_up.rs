@@ -15,7 +15,6 @@ mod kept;
 mod large_parts;
 mod learner;
 mod pace;
-mod recent_changes;
 mod source;
 pub(crate) mod stall;
 mod write_limit;
@@ -25,7 +24,6 @@ pub(crate) use self::{
     large_parts::LargePartQueue,
     learner::{Advance, Decision, Learner, Part, Reply, Step, is_retry_due, learns_without_space},
     pace::CopyPace,
-    recent_changes::{RecentChanges, Retention},
     source::{Answer, Contents, Request, Source},
     write_limit::{WriteLimits, changes_retained},
 };

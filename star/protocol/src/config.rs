@@ -9,6 +9,7 @@ use star_types::{
 
 use super::{
     catch_up::CatchUpBug,
+    changes::ChangeBug,
     cold_keys::IndexBug,
     journal::{JournalBug, MergeBug},
     message::WriteHead,
@@ -52,6 +53,8 @@ pub struct NodeConfig {
     pub sessions_max: usize,
     /// The memory for the recently changed keys of each star. A server that has missed older changes compares all keys.
     pub recent_bytes_max: usize,
+    /// The memory for the change log of each shard that has a watcher or a feed. It is at most `recent_bytes_max`.
+    pub change_log_bytes: usize,
     /// How long results of requests with a text are remembered at most.
     pub session_age_max: Duration,
     /// An answer to a server that catches up holds objects until their bytes are more than this, in bytes.
@@ -97,6 +100,8 @@ pub struct NodeConfig {
     pub object_bug: Option<ObjectBug>,
     /// A planted bug of the catch-up.
     pub catch_up_bug: Option<CatchUpBug>,
+    /// A planted bug of watches or feeds.
+    pub change_bug: Option<ChangeBug>,
     /// A planted bug of disaster recovery.
     pub recovery_bug: Option<RecoveryBug>,
     /// A protocol bug to plant, to prove that the checks find it. It has an effect only with the cargo feature `planted-bugs`.
@@ -122,6 +127,7 @@ impl NodeConfig {
             link_watch: LinkWatch::default(),
             sessions_max: 1 << 16,
             recent_bytes_max: 64 << 20,
+            change_log_bytes: 4 << 20,
             session_age_max: Duration::from_secs(300),
             part_bytes: 256 << 10,
             part_entries: 1024,
@@ -144,6 +150,7 @@ impl NodeConfig {
             journal_bug: None,
             merge_bug: None,
             catch_up_bug: None,
+            change_bug: None,
             recovery_bug: None,
             bug: None,
         }
@@ -193,6 +200,7 @@ macro_rules! planted_in {
 
 planted_in! {
     CatchUpBug => catch_up_bug,
+    ChangeBug => change_bug,
     RecoveryBug => recovery_bug,
     Bug => bug,
     DropBug => drop_bug,

@@ -10,6 +10,7 @@ mod acks;
 mod blocked_journal;
 mod catch_up;
 mod chain;
+mod changes;
 mod cold_keys;
 mod commit_order;
 mod commit_progress;
@@ -50,6 +51,7 @@ mod uncommitted_writes;
 mod write_queue;
 
 pub use catch_up::CatchUpBug;
+pub use changes::ChangeBug;
 pub use cold_keys::IndexBug;
 pub use config::{Bug, LinkWatch, NodeConfig};
 pub use journal::{JournalBug, MergeBug, RecoverError, Recovered, SnapshotObject, SnapshotPart};

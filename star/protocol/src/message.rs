@@ -9,6 +9,7 @@ pub use star_types::ids::WriteId;
 pub use star_types::replication::catch_up::Since;
 pub use star_types::replication::requests::Operation;
 use star_types::{
+    admission::PREFIXES_MAX,
     bounded,
     ids::{ClientId, Epoch, Incarnation, RequestId, Seq, ServerId, Version},
     key::Key,
@@ -19,7 +20,7 @@ use star_types::{
 
 use crate::space::Allowance;
 
-pub use crate::{moved::CopyState, probes::ProbeReply, scrub::Digests};
+pub use crate::{changes::Excerpt, moved::CopyState, probes::ProbeReply, scrub::Digests};
 
 /// The most elements that are decoded of a list. Senders stop at about `part_entries`, and at 4,096 commits.
 pub(crate) const LIST_MAX: usize = 1 << 14;
@@ -259,6 +260,12 @@ pub enum Body {
     Digests(Digests),
     /// From the leader: the receiver's copy differs from that of the majority, and must be copied again.
     Outvoted,
+    /// Clients watch these prefixes at the sender. The receiver keeps their changes too, so that the watches can move there.
+    Watched {
+        /// The prefixes.
+        #[serde(deserialize_with = "bounded::list::<_, _, PREFIXES_MAX>")]
+        prefixes: Vec<CompactString>,
+    },
 }
 
 /// Salvaged entries from a server's log, for a star without members.
@@ -446,6 +453,8 @@ pub struct Changes {
     pub remembered: Vec<Remembered>,
     /// Which clients the sender has forgotten.
     pub evicted: Evicted,
+    /// The sender's change log for the writes that this part covers; `None` in a scan.
+    pub log: Option<Box<Excerpt>>,
 }
 
 /// A key as it is at the sender.

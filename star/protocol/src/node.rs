@@ -15,7 +15,7 @@ use star_types::{
     error::ErrorCode,
     ids::{Epoch, Incarnation, RequestId, ServerId, StarId},
     key::Key,
-    message::{Condition, ObjectRequest, ObjectResponse, RequestBody, ResponseBody},
+    message::{Condition, FeedAction, ObjectRequest, ObjectResponse, RequestBody, ResponseBody, WatchRequest},
     note::cluster_mark,
     protocol::{Effects, Hosted, Input, Load, Position, Protocol, StalledJoin, Token},
     replication::{
@@ -33,6 +33,7 @@ use star_types::{
 
 use crate::{
     catch_up::{is_retry_due, learns_without_space, stall},
+    changes::Watches,
     cold_keys::{IndexBug, fetch_scan, index_damaged_since},
     commit_order::end_of_order,
     commit_progress::CommitProgress,
@@ -89,6 +90,7 @@ pub struct StarNode<S> {
     pub(crate) replicas: Vec<Replica>,
     plane: Option<PlaneStatus>,
     object_requests: ObjectRequests,
+    watches: Watches,
     sounder: Sounder,
     drops: Drops,
     activity: Activity,
@@ -112,8 +114,8 @@ impl<S: Store> StarNode<S> {
         shared.journal = Journal::new(&config, &[]);
         let mut sounder = Sounder::default();
         sounder.set_incarnation(config.incarnation);
-        let (object_requests, drops, activity) = Default::default();
-        Self { config, shared, store, replicas, plane: None, object_requests, sounder, drops, activity }
+        let (object_requests, watches, drops, activity) = Default::default();
+        Self { config, shared, store, replicas, plane: None, object_requests, watches, sounder, drops, activity }
     }
 
     /// Recovers a server from its journal: first from the snapshots, whose objects must be in the store, then from the batches of all
@@ -314,6 +316,29 @@ impl<S: Store> StarNode<S> {
         self.shared.wall_clock.time(now, &self.config)
     }
 
+    /// Returns the response to a watch request, unless that waits. [`Self::answer_watches`] then gives it.
+    pub fn watch(&mut self, now: Time, token: Token, request: WatchRequest) -> Option<ResponseBody> {
+        self.shared.now = now;
+        let mut no_effects = NoEffects;
+        let mut cx = Context::<(S, _)>::new(&self.config, &mut self.store, &mut self.shared, &mut no_effects);
+        self.watches.begin(&mut self.replicas, &mut cx, token, request)
+    }
+
+    /// Answers the watch requests that are due. Call it after the end of each turn.
+    #[inline]
+    pub fn answer_watches(&mut self, answer: &mut dyn FnMut(Token, &ResponseBody)) {
+        if !self.watches.is_empty() && self.shared.violation.is_none() {
+            let mut no_effects = NoEffects;
+            let cx = Context::<(S, _)>::new(&self.config, &mut self.store, &mut self.shared, &mut no_effects);
+            self.watches.answer_due(&self.replicas, &cx, answer);
+        }
+    }
+
+    /// Returns whether no watch request needs a turn before `time`.
+    pub fn are_watches_idle_until(&self, time: Time) -> bool {
+        self.watches.is_idle_until(time)
+    }
+
     /// What is wrong with this server, if anything.
     pub fn check(&self) -> Result<(), String> {
         check_counters(&self.shared, &self.replicas)?;
@@ -453,6 +478,7 @@ impl<S: Store> StarNode<S> {
             let keys: Set<Key> = keys.into_iter().collect();
             self.each_replica(effects, |replica, cx| replica.on_fetched(cx, &keys));
             self.shared.lists.on_fetched();
+            self.retry_object_requests(effects);
         }
     }
 
@@ -624,10 +650,20 @@ impl<S: Store> StarNode<S> {
         }
     }
 
+    fn retry_object_requests<E: Effects<Message>>(&mut self, effects: &mut E) {
+        for request in self.object_requests.take_waiting() {
+            self.handle_object_request(effects, request);
+        }
+    }
+
     fn handle_object_request<E: Effects<Message>>(&mut self, effects: &mut E, arrived: Arrived) {
         let Arrived { token, ref request, .. } = arrived;
         let asker = Asker::Client(token);
-        let allowance = Allowance::new(request.uses_reserve() || matches!(request, ObjectRequest::SetGuard { .. }));
+        let frees_space = matches!(
+            request,
+            ObjectRequest::SetGuard { .. } | ObjectRequest::Feed { action: FeedAction::Acknowledge { .. }, .. }
+        );
+        let allowance = Allowance::new(request.uses_reserve() || frees_space);
         let mut cx = Context::<(S, E)>::new(&self.config, &mut self.store, &mut self.shared, effects);
         match self.object_requests.validate(&mut self.replicas, &mut cx, arrived) {
             Ok(Step::Read(key, kind)) => {
@@ -879,9 +915,7 @@ impl<S: Store> Protocol for StarNode<S> {
                 self.watch_links(effects);
                 self.send_probes(effects);
                 self.send_wall_clock(effects);
-                for request in self.object_requests.take_waiting() {
-                    self.handle_object_request(effects, request);
-                }
+                self.retry_object_requests(effects);
                 self.repair_values(effects);
                 let mut cx = Context::<(S, E)>::new(&self.config, &mut self.store, &mut self.shared, effects);
                 self.drops.on_tick(&mut self.replicas, &mut cx);

@@ -1,7 +1,7 @@
 //! One star (shard) at one server: coordinates the types that own its state.
 //!
 //! The `impl` blocks follow the life of a write: inputs, the origin, the leader, replication and commit. Then come reads, the leader's own
-//! deletes, retransmission, view changes, resumption, catch-up and drops. A step that needs only one part is a method of that part.
+//! deletes, watches, retransmission, view changes, resumption, catch-up and drops. A step that needs only one part is a method of that part.
 
 use std::collections::BTreeMap;
 
@@ -12,9 +12,9 @@ use star_types::{
     error::ErrorCode,
     ids::{ClientId, Epoch, Incarnation, RequestId, Seq, ServerId, StarId, Version},
     key::Key,
-    message::{Condition, ObjectResponse, ReadPart, ResponseBody},
+    message::{Condition, ObjectResponse, ReadPart, ResponseBody, ShardPosition},
     note::Note,
-    object::Trailer,
+    object::{Attributes, Trailer},
     planted::is_planted,
     protocol::Effects,
     replication::{
@@ -34,9 +34,10 @@ use crate::{
     acks::{Commit, Followers, LeaderLink},
     blocked_journal::{self, Blockage},
     catch_up::{
-        Advance, Answer, CatchUpBug, Contents, Decision, Learner, Part, RecentChanges, Reply, Request, Retention,
-        Source, Step, WriteLimits, changes_retained,
+        Advance, Answer, CatchUpBug, Contents, Decision, Learner, Part, Reply, Request, Source, Step, WriteLimits,
+        changes_retained,
     },
+    changes::{self, Archiver, ChangeBug, ChangeLog, Entry, Excerpt, Retention},
     cold_keys::{IndexBug, KeyWaits, fetch_key, fetch_next_keys, index_damaged_since},
     config::{Bug, NodeConfig},
     context::{Context, Facts, Io, Shared},
@@ -137,8 +138,8 @@ pub struct Replica {
     pub(crate) learner: Learner,
     source: Source,
     write_limits: WriteLimits,
-    /// The keys that were changed lately, for servers that catch up.
-    pub(crate) recent: RecentChanges,
+    pub(crate) changes: ChangeLog,
+    archiver: Archiver,
 
     pub(crate) journal: ShardJournal,
     /// The progress record in this server's store.
@@ -284,6 +285,7 @@ impl Replica {
             Body::AskDigests { after } => self.with_scrub(|scrub, shard| scrub.on_request(cx, shard, after)),
             Body::Digests(part) => self.with_scrub(|scrub, shard| scrub.on_digests(cx, shard, from, part)),
             Body::Outvoted => self.scrub.is_outvoted |= from == self.view.leader,
+            Body::Watched { prefixes } => prefixes.iter().for_each(|prefix| self.changes.watch(cx.now, prefix, false)),
             Body::AskCopy => {
                 let state = self.copy_state(cx);
                 self.view.send(cx, from, Body::Copy(state));
@@ -299,6 +301,7 @@ impl Replica {
     /// The end of a turn: says once what the turn's inputs gave cause to say.
     pub(crate) fn end_turn(&mut self, cx: &mut Context<'_, impl Io>) {
         self.collect_released(cx);
+        self.archive_if_due(cx, false);
         self.space.reserve_memory(cx, &self.view);
         self.add_to_batches(cx);
         // Nothing of this turn has left yet.
@@ -314,7 +317,7 @@ impl Replica {
     }
 
     fn with_scrub(&mut self, act: impl FnOnce(&mut Scrub, Shard<'_>)) {
-        act(&mut self.scrub, Shard { view: &self.view, committed: self.order.committed(), recent: &self.recent });
+        act(&mut self.scrub, Shard { view: &self.view, committed: self.order.committed(), recent: &self.changes });
     }
 
     /// Has an outvoted server compare all its keys with a member's, once it is a learner again.
@@ -347,6 +350,8 @@ impl Replica {
         self.update_attachment(cx);
         self.expire_value_repairs(cx);
         self.maintain_objects(cx);
+        self.announce_watches(cx);
+        self.archive_if_due(cx, true);
         self.leaving.on_tick(cx.now, cx.config.repair_after, || self.buffer.values().any(|write| write.is_own));
     }
 }
@@ -1150,11 +1155,11 @@ impl Replica {
         let stamps = self.order.iter_after(self.order.committed()).take_while(|(own, _)| *own <= seq);
         let writes = stamps.filter_map(|(_, stamp)| self.buffer.get(&stamp.write));
         cx.store.prefetch_commits(writes.map(|write| (write.hint, write.place)));
-        let retention = changes_retained(cx.config, &self.view);
+        let retention = self.retention(cx);
         while self.order.committed() < seq && cx.shared.violation.is_none() {
             self.record_if_complete(cx);
             let Some(stamp) = self.order.commit_next(seq) else { break };
-            self.apply(cx, &stamp, retention);
+            self.apply(cx, &stamp, &retention);
         }
         cx.store.free_replaced();
         if cx.shared.violation.is_none() {
@@ -1164,7 +1169,7 @@ impl Replica {
 
     /// Applies the write that was just committed, and answers its client if this server is its origin.
     #[inline]
-    pub(crate) fn apply(&mut self, cx: &mut Context<'_, impl Io>, stamp: &Stamp, retention: Retention) {
+    pub(crate) fn apply(&mut self, cx: &mut Context<'_, impl Io>, stamp: &Stamp, retention: &Retention) {
         let seq = self.order.committed();
         cx.shared.counters.committed += 1;
         if stamp.write.origin != cx.me() {
@@ -1199,7 +1204,16 @@ impl Replica {
             cx.store.note_applying(self.star, seq, key, after);
             let written = (version, head.modified);
             self.dirty.apply(cx.store, seq, (key, write.hint), write.place, written);
-            self.recent.push(seq, key, retention);
+            let size = after.map(|_| value_bytes.into());
+            let entry =
+                Entry { seq, version, size, time: head.modified, key: key.as_str().as_bytes(), s3_metadata: &[] };
+            if head.operation == Operation::Set(StoredEncoding::Extended)
+                || matches!(head.condition, Condition::Restore { .. })
+            {
+                log_object(cx, &mut self.changes, &mut self.write_clock, head, entry, retention);
+            } else {
+                self.changes.push(&entry, retention);
+            }
         } else if let Some(place) = write.place {
             cx.store.discard(place);
         }
@@ -1266,7 +1280,8 @@ impl Replica {
     /// Records that the star resumes from this server's state alone.
     fn journal_resumed(&mut self, cx: &mut Context<'_, impl Io>) {
         let state = State::of(self, cx.config);
-        self.journal.record_state(cx, &self.order, state);
+        let log = self.saved_changes(cx);
+        self.journal.record_state(cx, &self.order, state, log);
     }
 
     /// Where this server's log of the star ends.
@@ -1485,6 +1500,7 @@ impl Replica {
         self.continue_writes(cx, keys);
         self.run_learner(cx, Learner::resume);
         self.continue_collection(cx);
+        self.archive_if_due(cx, true);
         self.with_scrub(|scrub, shard| scrub.answer(cx, shard));
     }
 
@@ -1712,7 +1728,8 @@ impl Replica {
         let request_id = RequestId::Unnamed;
         let value = Bytes::new();
         let write = NewWrite { key, operation, condition, request_id, value, is_admitted: true };
-        self.originate(cx, None, write, None, Allowance::Ordinary, Modified::NONE);
+        let time = self.write_clock.write_time(cx);
+        self.originate(cx, None, write, None, Allowance::Ordinary, time);
     }
 
     /// Deletes expired objects and unreferenced chunks, and continues the reads that wait for chunks or for expiry.
@@ -1795,6 +1812,117 @@ impl Replica {
             self.advance(cx);
         }
     }
+}
+
+/// Watches and feeds. `DESIGN/changes.md` explains the rules.
+impl Replica {
+    /// Returns the shard as watches and feeds read it.
+    pub(crate) fn shard<'a, I: Io>(&'a self, cx: &'a Context<'_, I>) -> changes::Shard<'a, I::Store> {
+        let history = self.changes.history().max(self.view.founded);
+        let end = ShardPosition { star: self.star, history, seq: self.order.committed() };
+        changes::Shard { store: cx.store, log: &self.changes, stars: cx.config.stars, end, last: self.order.last() }
+    }
+
+    /// Returns whether the shard has a feed, or was watched lately. Only then are old changes kept, copied and saved.
+    #[inline]
+    fn has_readers(&self, cx: &Context<'_, impl Io>) -> bool {
+        self.changes.is_watched(cx.now) || cx.store.catalog(self.star).has_feeds()
+    }
+
+    #[inline]
+    pub(crate) fn retention(&self, cx: &Context<'_, impl Io>) -> Retention {
+        changes_retained(cx.config, &self.view, self.has_readers(cx))
+    }
+
+    /// Records a request for the changes under a prefix, or for those of a feed.
+    pub(crate) fn on_watch(&mut self, cx: &mut Context<'_, impl Io>, prefix: Option<&str>) {
+        match prefix {
+            _ if !self.view.is_serving() => {}
+            Some(prefix) => self.changes.watch(cx.now, prefix, true),
+            None => cx.touch(self).leader_link.ask_for_commits(cx.now),
+        }
+    }
+
+    fn announce_watches(&mut self, cx: &mut Context<'_, impl Io>) {
+        let prefixes = self.changes.on_tick(cx.now, self.view.epoch);
+        if !prefixes.is_empty() && self.view.is_member(cx.me()) {
+            self.view.broadcast(cx, Body::Watched { prefixes });
+        }
+    }
+
+    /// Appends an excerpt of another replica's change log, or of this one's before a restart.
+    pub(crate) fn extend_changes(&mut self, cx: &Context<'_, impl Io>, excerpt: &Excerpt) {
+        let retention = changes_retained(cx.config, &self.view, excerpt.has_readers || self.has_readers(cx));
+        self.changes.extend(cx.now, excerpt, &retention);
+    }
+
+    /// Returns what a restart needs of the change log, if anything.
+    pub(crate) fn saved_changes(&self, cx: &Context<'_, impl Io>) -> Option<Excerpt> {
+        let has_readers = self.has_readers(cx) && !cx.config.has_bug(ChangeBug::LogNotInSnapshot);
+        let log = self.changes.excerpt(Seq(0), self.order.committed().max(self.learner.goal()), has_readers);
+        (has_readers || log.history > Epoch(0)).then_some(log)
+    }
+
+    /// Begins a new history if the view has lost writes. A member that copies nothing would not learn that from another.
+    fn record_loss(&mut self, cx: &mut Context<'_, impl Io>, view: &View) {
+        let is_new = view.may_lack_writes && view.history() > self.changes.history().max(view.founded);
+        if is_new && view.is_member(cx.me()) && !cx.config.has_bug(ChangeBug::HistoryKeptAfterLoss) {
+            self.changes.raise_history(view.history());
+            self.journal.record_excerpt(cx, &self.order, Excerpt { history: view.history(), ..Excerpt::default() });
+        }
+    }
+
+    #[inline]
+    fn archive_if_due(&mut self, cx: &mut Context<'_, impl Io>, is_tick: bool) {
+        if cx.store.catalog(self.star).has_feeds()
+            && self.archiver.is_due(cx.now, self.changes.appended_bytes(), cx.config, is_tick)
+            && self.can_delete(cx)
+            && !self.copy_shortage.exists()
+            && cx.store.has_disk_room()
+        {
+            self.archive(cx);
+        }
+    }
+
+    /// At the leader: starts the writes that the feeds need.
+    #[cold]
+    fn archive(&mut self, cx: &mut Context<'_, impl Io>) {
+        let now_ms = cx.shared.wall_clock.time(cx.now, cx.config).reached_ms;
+        let mut archiver = std::mem::take(&mut self.archiver);
+        for (feed, write) in
+            archiver.check(&self.shard(cx), cx.config, (cx.now, now_ms), |id| self.buffer.contains_key(&id))
+        {
+            let Operation::Set(encoding) = write.operation else { continue };
+            let place = propagate::place(cx, &write.key, encoding, &write.value, Allowance::Ordinary).ok();
+            let id = place.map(|place| {
+                self.originate(cx, None, write, Some(place), Allowance::Ordinary, Modified::NONE);
+                WriteId { origin: cx.me(), number: cx.shared.last_write }
+            });
+            archiver.record_write(&feed, id);
+        }
+        self.archiver = archiver;
+        self.advance(cx);
+    }
+}
+
+/// Logs a committed write whose head does not tell its size, its S3 entry or its time.
+#[inline(never)]
+fn log_object(
+    cx: &Context<'_, impl Io>,
+    changes: &mut ChangeLog,
+    clock: &mut WriteClock,
+    head: &WriteHead,
+    mut entry: Entry<'_>,
+    retention: &Retention,
+) {
+    if matches!(head.condition, Condition::Restore { .. }) {
+        entry.time = clock.write_time(cx);
+    }
+    let trailer = cx.store.header_of(&head.key).and_then(|header| header.trailer);
+    let info = trailer.filter(|_| retention.readers_bytes > 0).map(|trailer| trailer.info(entry.version));
+    let s3_metadata = info.as_ref().and_then(|info| info.attributes.metadata.get(Attributes::S3_ENTRY));
+    let size = trailer.map(Trailer::size).or(entry.size);
+    changes.push(&Entry { size, s3_metadata: s3_metadata.map_or(&[], String::as_bytes), ..entry }, retention);
 }
 
 /// What heals lost messages: when nothing has moved for a while although something is unfinished, or when a link is new,
@@ -1995,6 +2123,8 @@ impl Replica {
         if is_to_resume || has_new_floor {
             self.journal_resumed(cx);
         }
+        self.record_loss(cx, view);
+        self.archiver = Archiver::default();
         self.installed = false;
         self.review_copies(cx, view);
         self.space.recount_promised(cx, &self.view, &self.order, &self.buffer, self.installed);
@@ -2401,11 +2531,14 @@ impl Replica {
             record.version_floor = record.version_floor.max(self.version_floor);
         }
         self.reset_log(record.committed);
-        self.recent = RecentChanges::after(record.committed);
+        self.changes.restart(record.committed, record.committed);
         // Writes that this store lacks had versions too, and clients may have seen them.
         // A repeated resumption finds the raised floor in the journal. Raising it again would differ from a joining member's copy.
         let is_certain = (!view.may_lack_writes && record.is_exact()) || view.resumed == self.view.resumed;
         self.version_floor = if is_certain { record.version_floor } else { record.version_floor.after_loss() };
+        if !is_certain && !cx.config.has_bug(ChangeBug::HistoryKeptAfterLoss) {
+            self.changes.raise_history(view.history());
+        }
         if !cx.config.has_bug(Bug::ResumedSessionsNew) {
             self.sessions = Sessions::after(record.committed, self.version_floor);
         }
@@ -2652,12 +2785,17 @@ impl Replica {
             let dropped = part.changes.objects.iter().filter(|object| object.key.as_str() == "dropped");
             dropped.for_each(|object| cx.store.remove(&object.key, false));
         }
-        let Changes { next, forgotten, version_floor, objects, mut remembered, evicted, .. } = part.changes;
+        let Changes { next, forgotten, version_floor, objects, mut remembered, evicted, log, .. } = part.changes;
         if let (Some(Since::Objects { .. }), Since::Writes { objects_after, .. }) = (part.since, next) {
             self.sessions = Sessions::default();
-            self.recent = RecentChanges::after(objects_after);
+            self.changes.restart(Seq(0), objects_after);
         }
-        self.recent.push_copied(objects, forgotten, changes_retained(cx.config, &self.view));
+        if let Some(excerpt) = log {
+            self.extend_changes(cx, &excerpt);
+        }
+        if !cx.config.has_bug(ChangeBug::CopiedChangesOmitted) {
+            self.changes.push_copied(&objects, forgotten, &self.retention(cx));
+        }
         if cx.config.has_bug(Bug::SessionsLostAtCatchUp) {
             remembered.retain(|one| matches!(one, Remembered::Text(_)));
         }
@@ -2673,7 +2811,7 @@ impl Replica {
             self.now_exact(cx, step.committed);
         }
         let facts = cx.facts(&self.view, &self.order);
-        if let Some(last) = self.learner.renew_limit(&facts, &self.recent, step, advance) {
+        if let Some(last) = self.learner.renew_limit(&facts, &self.changes, step, advance) {
             self.view.send(cx, self.view.leader, Body::WriteLimit { last });
         }
         self.run_learner(cx, |learner, facts| learner.request_more(facts, advance));
@@ -2699,7 +2837,8 @@ impl Replica {
             return; // The learner would replace its copy of those writes with older objects. It asks again.
         }
         let contents = Contents {
-            recent: &self.recent,
+            recent: &self.changes,
+            has_readers: self.has_readers(cx),
             sessions: &self.sessions,
             version_floor: self.version_floor,
             repairs: &self.value_repairs,
@@ -2821,7 +2960,7 @@ impl Replica {
         self.drop_order(cx, Seq(0));
         self.reset_log(Seq(0));
         self.sessions = Sessions::default();
-        self.recent = RecentChanges::default();
+        self.changes.restart(Seq(0), Seq(0));
         self.learner.forget_position();
     }
 }

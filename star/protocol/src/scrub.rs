@@ -24,7 +24,7 @@ use star_types::{
 };
 
 use crate::{
-    catch_up::RecentChanges,
+    changes::ChangeLog,
     cold_keys::fetch_scan,
     context::{Context, Io},
     membership::Membership,
@@ -66,7 +66,7 @@ pub struct Digests {
 pub(crate) struct Shard<'a> {
     pub(crate) view: &'a Membership,
     pub(crate) committed: Seq,
-    pub(crate) recent: &'a RecentChanges,
+    pub(crate) recent: &'a ChangeLog,
 }
 
 impl Shard<'_> {
@@ -146,10 +146,10 @@ impl Pass {
         let replies = std::mem::take(&mut self.replies);
         let positions = || replies.values().map(|reply| reply.committed);
         let lowest = positions().min().unwrap_or_default();
-        if positions().any(|seq| seq > shard.committed) || lowest < shard.recent.forgotten().min(shard.committed) {
+        if positions().any(|seq| seq > shard.committed) || lowest < shard.recent.horizon().min(shard.committed) {
             return false; // The writes between the positions are unknown, so the part is requested again.
         }
-        let written: BTreeSet<Key> = shard.recent.after_seq(lowest).map(|(_, key)| key).collect();
+        let written: BTreeSet<Key> = shard.recent.keys_after(lowest).map(|(_, key)| key).collect();
         let ends = replies.values().filter(|reply| reply.has_more).filter_map(|reply| reply.objects.last());
         let end = ends.map(|(key, _)| key).min();
         let mut rest: Vec<_> = replies.iter().map(|(id, reply)| (*id, reply.objects.iter().peekable())).collect();

@@ -20,6 +20,9 @@ use star_objstore::OpenError;
 
 use crate::protocol::NodeConfig;
 
+/// The memory for the change logs of all shards, unless the budget is too small for that.
+const CHANGE_LOG_BYTES: usize = 32 << 20;
+
 /// The settings of one server. [`Self::from_config`] derives them from a configuration.
 #[derive(Clone, Debug)]
 pub struct ServerOptions {
@@ -127,6 +130,7 @@ impl ServerOptions {
         let (cluster, limits, replication) = (&config.cluster, &config.limits, &config.replication);
         let journal = Some(config.journal_directory().join(&cluster.name).join(name));
         let stars = cluster.stars_of_new_cluster();
+        let key_bytes = limits.budget().share(star_core::memory::Consumer::Keys) as usize;
         Ok(Self {
             name: name.to_owned(),
             addr: servers[index].addr.clone(),
@@ -142,8 +146,8 @@ impl ServerOptions {
                 value_bytes_max: limits.value_bytes_max as usize,
                 buffer_bytes_max: limits.buffer_bytes(),
                 sessions_max: replication.sessions_max,
-                recent_bytes_max: limits.budget().share(star_core::memory::Consumer::Keys) as usize
-                    / usize::from(stars.max(1)),
+                recent_bytes_max: key_bytes / usize::from(stars.max(1)),
+                change_log_bytes: key_bytes.min(CHANGE_LOG_BYTES) / usize::from(stars.max(1)),
                 session_age_max: Duration::from_millis(replication.session_age_ms_max),
                 copy_bytes_per_second: replication.copy_bytes_per_second,
                 catch_up_bytes_max: limits.budget().share(star_core::memory::Consumer::CatchUp),
@@ -221,7 +225,9 @@ impl ServerOptions {
     #[doc(hidden)]
     pub fn set_stars(&mut self, stars: u16) {
         let node = &mut self.node;
-        node.recent_bytes_max = node.recent_bytes_max.saturating_mul(node.stars.into()) / usize::from(stars.max(1));
+        for bytes in [&mut node.recent_bytes_max, &mut node.change_log_bytes] {
+            *bytes = bytes.saturating_mul(node.stars.into()) / usize::from(stars.max(1));
+        }
         node.stars = stars;
         self.plan.stars = stars;
     }

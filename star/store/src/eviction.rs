@@ -344,7 +344,6 @@ impl Eviction {
         }
         table.add_key(key);
         table.add_to_catalog(key, block);
-        table.notify(key, written.0, Some(object_header(table, block).size()));
     }
 
     /// Gives a value a disk copy that the next batch references. This implements [`star_core::store::Journal::log_placed`].
@@ -1168,9 +1167,9 @@ impl Eviction {
     }
 
     #[inline(never)]
-    pub(crate) fn track_change(&mut self, table: &mut Table, key: &Key) -> Option<Version> {
-        let is_resident = self.cold.needs_tracking(key).then(|| table.is_resident(key))?;
-        let record = self.cold.track_change(key, is_resident)?;
+    pub(crate) fn track_change(&mut self, table: &mut Table, key: &Key) {
+        let is_resident = self.cold.needs_tracking(key).then(|| table.is_resident(key));
+        let Some(record) = is_resident.and_then(|is_resident| self.cold.track_change(key, is_resident)) else { return };
         let star = table.star_of(key);
         let header = record.header();
         self.cold.remove(key, &header, record.stored());
@@ -1183,7 +1182,6 @@ impl Eviction {
             self.values.uncount_cold(star, key, stored);
             self.values.forget_evicted(key, stored);
         }
-        Some(record.version())
     }
 
     /// Keeps in memory what a key without a slot has, so that the commit of a write to it needs no disk.

@@ -34,7 +34,6 @@ mod migrate;
 #[cfg_attr(not(feature = "writer"), allow(dead_code, reason = "readers only read progress records"))]
 mod notes;
 #[cfg(feature = "writer")]
-mod notices;
 mod pins;
 mod reader;
 #[cfg(feature = "writer")]
@@ -61,7 +60,6 @@ pub use inspect::{ChunkState, Damage, Found, Lookup, Stat, StoreFile, Verified};
 pub use layout::{CLUSTER_BYTES_MAX, Options, STARS_MAX};
 pub use memory::SHORT_BYTES;
 #[cfg(feature = "writer")]
-pub use notices::Changes;
 pub use reader::{
     AHEAD, Answer, Batch, Candidate, Chunk, Described, Draft, Evicted, EvictedChunks, Listing, PinnedData, Place,
     Reader, Reason, Ref, let_go,

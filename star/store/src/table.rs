@@ -28,7 +28,7 @@ use compact_str::CompactString;
 use star_core::{
     Key, StarId, Time, Version,
     message::RoomPlace,
-    object::{Catalog, Trailer, is_internal, is_system},
+    object::{Catalog, Trailer, is_internal},
     store::{self, Commit, Encoding, Hint, Modified, NoSpace, Place, StoredEncoding, Usage},
 };
 use xxhash_rust::xxh3::xxh3_64;
@@ -49,7 +49,6 @@ use crate::{
     machine::Need,
     memory::{LONG_BYTES, Memory},
     notes::{Applying, Notes},
-    notices,
     pins::{self, Limbo, PinSet},
     rooms::{Created, Kept, ROOM_BYTES_MIN, ROOM_LOCKS, RoomError, Rooms, State, is_held},
 };
@@ -88,8 +87,6 @@ pub(crate) struct Table {
     pub(crate) limbo: Limbo,
     /// Where producers write, or may still write.
     pub(crate) rooms: Rooms,
-    /// What changed, for those who watch.
-    pub(crate) changes: notices::Journal,
     pub(crate) arriving: Arriving,
     /// Set while the table is filled after a restart.
     pub(crate) rebuild: Option<Arc<Rebuild>>,
@@ -180,7 +177,6 @@ impl Table {
             keys,
             limbo,
             rooms,
-            changes: notices::Journal::new(options.incarnation),
             catalogs: vec![Catalog::default(); geometry.stars.into()],
             arriving: Arriving::default(),
             rebuild: None,
@@ -362,15 +358,6 @@ impl Table {
         block.told_encoding().trailer(self.value_of(block)).map_or(&[], |trailer| trailer.as_bytes())
     }
 
-    /// Returns the size of an object whose value is in its block.
-    #[inline]
-    pub(crate) fn size_of(&self, block: Block) -> u64 {
-        match block.encoding() {
-            Some(_) => block.shape.value_bytes() as u64,
-            None => self.header_at(block).size(),
-        }
-    }
-
     /// With many keys, the cache misses on a bucket and a block take longer than all else that a small object needs. So all buckets
     /// are prefetched first, and then the blocks that they name.
     #[inline]
@@ -521,7 +508,7 @@ impl Table {
         Commit { key, place, version, modified, hint, dirty }: Commit<'_>,
     ) -> Option<(Block, Block)> {
         let name = key.as_str();
-        if is_internal(name) || is_system(name) || self.rooms.holds(place.0 as usize) {
+        if is_internal(name) || self.rooms.holds(place.0 as usize) {
             return None;
         }
         let (new, old) = self.memory.with_alias(|memory| {
@@ -536,7 +523,6 @@ impl Table {
         })?;
         self.limbo.retire(old);
         self.set_placed(self.placed - 1);
-        self.changes.note(name, version, Some(new.shape.value_bytes() as u64));
         Some((old, new))
     }
 
@@ -643,14 +629,6 @@ impl Table {
         for block in cataloged {
             let key = Key::new(String::from_utf8_lossy(self.key_of(block)));
             self.add_to_catalog(&key, block);
-        }
-    }
-
-    /// Records for watchers that a key has an object of this size now, or none.
-    #[inline]
-    pub(crate) fn notify(&mut self, key: &Key, version: Version, size: Option<u64>) {
-        if !is_internal(key.as_str()) && !is_system(key.as_str()) {
-            self.changes.note(key.as_str(), version, size);
         }
     }
 

@@ -55,7 +55,6 @@ use crate::{
     machine::Need,
     mapping::page_bytes,
     notes::{Applying, Notes},
-    notices::Changes,
     recover::Recovered,
     rooms::{ROOMS_PART, RoomError},
     sparse::allocated_bytes,
@@ -439,11 +438,13 @@ impl MappedStore {
         Ok(())
     }
 
-    /// Prepares for the replacement or removal of a key's object. Returns the object's version if it was cold.
+    /// Prepares for the replacement or removal of a key's object.
     #[inline]
-    fn before_change(&mut self, key: &Key) -> Option<Version> {
+    fn before_change(&mut self, key: &Key) {
         self.snapshots.copy_before_change(&self.table, &mut self.eviction, key);
-        if self.eviction.cold.is_unused() { None } else { self.eviction.track_change(&mut self.table, key) }
+        if !self.eviction.cold.is_unused() {
+            self.eviction.track_change(&mut self.table, key);
+        }
     }
 
     /// Replaces any object, or none if the hint is invalid.
@@ -479,7 +480,6 @@ impl MappedStore {
         self.eviction.values.count_published(&self.table, block);
         self.table.add_to_catalog(key, block);
         self.table.set_placed(self.table.placed - 1);
-        self.table.notify(key, version, Some(self.table.size_of(block)));
         if !had_object {
             self.table.add_key(key);
         }
@@ -542,30 +542,6 @@ impl MappedStore {
     /// are over. To be called from time to time; asks the system about each room.
     pub fn look_after_rooms(&mut self) {
         self.table.take_back(&mut self.eviction.values.copies, None);
-    }
-
-    // Tells watchers what has changed.
-
-    /// Says whether somebody watches: changes are only remembered while this is so.
-    pub fn watch(&mut self, is_watched: bool) {
-        self.table.changes.watch(is_watched);
-    }
-
-    /// Notes among the changes that this store has every change of a star from now on, or not any more.
-    pub fn note_service(&mut self, star: StarId, is_served: bool) {
-        self.table.changes.note_service(star, is_served);
-    }
-
-    /// The point after the latest change.
-    pub fn position(&self) -> Position {
-        self.table.changes.now()
-    }
-
-    /// The changes of keys with this prefix after a position, at most `limit` of them, in their order. They are those of
-    /// this store: what is new here was committed, and may be old at another member, or not there yet. A notice without a key
-    /// is one of [`Self::note_service`]; it comes whatever the prefix.
-    pub fn changes(&self, after: Position, prefix: &str, limit: usize) -> Changes {
-        self.table.changes.after(after, prefix, limit)
     }
 
     // Runs the background work.
@@ -844,9 +820,7 @@ impl Objects for MappedStore {
     }
 
     fn remove(&mut self, key: &Key, dirty: bool) {
-        if let Some(version) = self.before_change(key) {
-            self.table.notify(key, version, None);
-        }
+        self.before_change(key);
         self.eviction.cold.after_removal(key);
         let Some((position, slot, block)) = self.table.find(key) else {
             if dirty {
@@ -859,7 +833,6 @@ impl Objects for MappedStore {
         if slot.has_object() || block.is_hidden() {
             self.eviction.forget_value(&mut self.table, key, block);
             self.table.remove_key(key);
-            self.table.notify(key, block.version(&self.table.memory), None);
         }
         self.table.remove_slot(&mut self.eviction.values.copies, (position, slot, block), dirty);
     }
@@ -1161,10 +1134,7 @@ impl Space for MappedStore {
     fn drop_objects(&mut self, star: StarId, count: usize) -> usize {
         let cold = self.drop_cold_keys(star);
         let keys = first_keys(self, star, count);
-        // They were not deleted: other servers have them.
-        self.table.changes.is_muted = true;
         keys.iter().for_each(|key| self.remove(key, false));
-        self.table.changes.is_muted = false;
         keys.len() + cold as usize
     }
 

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use super::{Guard, RunId, Trailer, is_internal};
+use super::{FEED_RUN, Guard, RunId, Trailer, is_internal};
 use crate::key::Key;
 
 /// The number of released runs that a catalog remembers.
@@ -20,6 +20,7 @@ pub struct Catalog {
     trailers: u64,
     /// The number of referenced runs that are those of guards.
     guards: u64,
+    has_feeds: bool,
     /// The number of objects that expire, and whose keys are only on disk. They are not in `deadlines`.
     cold_deadlines: u64,
 }
@@ -108,6 +109,9 @@ impl Catalog {
         if Guard::is_run(run) {
             self.guards = self.guards + u64::from(counts.references > 0) - u64::from(was_referenced);
         }
+        if run == FEED_RUN {
+            self.has_feeds = counts.references > 0;
+        }
         if counts.chunks > 0 && counts.references == 0 {
             if was_referenced {
                 self.releases.latest.truncate(RELEASES_MAX - 1);
@@ -143,6 +147,12 @@ impl Catalog {
     #[inline]
     pub fn has_guards(&self) -> bool {
         self.guards > 0
+    }
+
+    /// Returns whether the shard has a feed.
+    #[inline]
+    pub fn has_feeds(&self) -> bool {
+        self.has_feeds
     }
 
     /// Returns the keys that expire at or before `now_ms`, the earliest first.

@@ -18,7 +18,7 @@ pub const CHUNK_BYTES: usize = 4 << 20;
 /// The most chunks of one object. The leader looks each one up when the object is written.
 pub const CHUNKS_MAX: u64 = 1 << 21;
 
-/// Returns whether a key is that of a chunk or a hold. Lists, watches and counts omit these.
+/// Returns whether a key is that of a chunk, a hold, a guard or a feed. Lists, watches and counts omit these.
 #[inline]
 pub fn is_internal(key: &str) -> bool {
     key.as_bytes().first() == INTERNAL_PREFIX.as_bytes().first() && key.starts_with(INTERNAL_PREFIX)
@@ -41,6 +41,10 @@ impl From<RunId> for u128 {
 }
 
 impl RunId {
+    pub(super) const fn new(id: u128) -> Self {
+        Self(id)
+    }
+
     /// Returns what the keys of this run's chunks begin with.
     pub fn chunk_prefix(self) -> String {
         format!("{INTERNAL_PREFIX}c{:032x}", self.0)

@@ -86,6 +86,7 @@ impl Part {
             objects: entries.iter().map(|changed| Changed { seq: Seq(0), ..changed.clone() }).collect(),
             remembered: Vec::new(),
             evicted: Evicted::default(),
+            log: None,
         };
         Some(Self { since: None, changes, values: self.values.slice_ref(values) })
     }

@@ -14,12 +14,13 @@ use star_types::{
 };
 
 use super::{
-    CopyPace, RecentChanges, kept,
+    CopyPace, kept,
     large_parts::{LargePartQueue, allowed_bytes},
     stall::{JoinProgress, Response},
     write_limit::WriteBudget,
 };
 use crate::{
+    changes::ChangeLog,
     cold_keys::{fetch_key, fetch_scan, has_cold_keys, worse},
     config::{Bug, NodeConfig},
     context::Facts,
@@ -487,9 +488,10 @@ impl Learner {
         self.raise_goal(step.committed);
         part.since = self.follow_request();
         let changes = &mut part.changes;
-        // The request results and the list of recent changes start at the end of the scan.
+        // The request results and the change log start at the end of the scan.
         changes.remembered = Vec::new();
         changes.evicted = Evicted::default();
+        changes.log = None;
         changes.objects.iter_mut().for_each(|changed| changed.seq = Seq(0));
         let is_applied = !changes.objects.is_empty() && !facts.config.has_bug(Bug::ChangesLostInScan);
         Some(Decision::Apply(is_applied.then_some(part), step))
@@ -543,7 +545,7 @@ impl Learner {
     pub(crate) fn renew_limit(
         &mut self,
         facts: &Facts<'_, impl Store>,
-        recent: &RecentChanges,
+        recent: &ChangeLog,
         step: &Step,
         advance: Advance,
     ) -> Option<Seq> {

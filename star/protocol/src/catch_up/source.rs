@@ -10,8 +10,9 @@ use star_types::{
     store::{Availability, KeyScan, Modified, Store, StoredEncoding, Summary, ValueFault},
 };
 
-use super::{RecentChanges, kept::Offer, write_limit::RETAINED_PARTS};
+use super::{kept::Offer, write_limit::RETAINED_PARTS};
 use crate::{
+    changes::{ChangeBug, ChangeLog, Excerpt},
     cold_keys::{IndexBug, fetch_key, fetch_scan, has_cold_keys},
     config::NodeConfig,
     context::Facts,
@@ -23,6 +24,8 @@ use crate::{
 
 /// What a key that is being read from disk counts towards a part. That bounds the reads of one part.
 const PENDING_KEY_BYTES: usize = 1024;
+/// The most bytes of the change log in a part, apart from one page.
+const EXCERPT_BYTES: usize = 256 << 10;
 
 /// The answering side of a star's catch-ups.
 #[derive(Debug, Default)]
@@ -43,10 +46,22 @@ pub(crate) struct Request {
 
 /// What a part is built from, besides the store.
 pub(crate) struct Contents<'a> {
-    pub(crate) recent: &'a RecentChanges,
+    pub(crate) recent: &'a ChangeLog,
+    /// Whether the shard has a watcher or a feed. The asker then gets the change log too.
+    pub(crate) has_readers: bool,
     pub(crate) sessions: &'a Sessions,
     pub(crate) version_floor: Version,
     pub(crate) repairs: &'a ValueRepairs,
+}
+
+impl Contents<'_> {
+    fn excerpt(&self, config: &NodeConfig, after: Seq, last: Seq) -> Excerpt {
+        let mut excerpt = self.recent.excerpt(after, last, self.has_readers);
+        if config.has_bug(ChangeBug::CopiedChangesOmitted) {
+            excerpt.entries.clear();
+        }
+        excerpt
+    }
 }
 
 /// What the replica must do about a request.
@@ -196,10 +211,12 @@ impl Part {
         objects_after: Seq,
     ) -> Since {
         let Facts { store, config, committed, .. } = *facts;
-        let mut changed = contents.recent.after_seq(after.max(objects_after)).peekable();
+        let mut changed = contents.recent.keys_after(after.max(objects_after)).peekable();
         // The part is full before it reaches the last of that many results.
         let texts_max = config.part_entries.saturating_add(1);
         let mut results = contents.sessions.changes(after, committed, texts_max).into_iter().peekable();
+        let excerpt_end = contents.recent.end_of_bytes(after, EXCERPT_BYTES).filter(|_| contents.has_readers);
+        let committed = excerpt_end.map_or(committed, |end| end.min(committed));
         let mut last = after;
         loop {
             let next = changed.peek().map(|(seq, _)| *seq).into_iter().chain(results.peek().map(|(seq, _)| *seq)).min();
@@ -232,7 +249,7 @@ impl Source {
         let unrepaired = contents.repairs.failed();
         let mut part = Part { unrepaired, allowed_bytes: request.value_bytes_max as usize, ..Part::default() };
         self.waiting.retain(|request| request.from != from);
-        let forgotten = contents.recent.forgotten();
+        let forgotten = contents.recent.horizon();
         let next = match request.since {
             Since::Objects { begun, ref after } => {
                 match fetch_scan(store, || KeyScan::of_star(star, "", after.as_deref(), config.part_entries + 1)) {
@@ -274,7 +291,13 @@ impl Source {
         }
         let evicted = contents.sessions.evicted();
         let version_floor = contents.version_floor;
-        let changes = Changes { next, committed, forgotten, version_floor, objects, remembered, evicted };
+        let log = match (&request.since, &next) {
+            (Since::Writes { after, .. }, Since::Writes { after: last, .. }) => {
+                Some(Box::new(contents.excerpt(config, *after, *last)))
+            }
+            _ => None,
+        };
+        let changes = Changes { next, committed, forgotten, version_floor, objects, remembered, evicted, log };
         Some(Answer::Reply(Body::Changes { ask, changes }, values.into()))
     }
 
@@ -286,6 +309,6 @@ impl Source {
 
 /// Returns keys that changed after `begun`. The asker gets them with the changes, so the scan may omit any of them. If it sent them, a
 /// scan with a rate limit would never overtake a client that appends keys.
-fn changed_keys(config: &NodeConfig, recent: &RecentChanges, begun: Seq) -> Set<Key> {
-    recent.after_seq(begun).take(config.part_entries.saturating_mul(RETAINED_PARTS)).map(|(_, key)| key).collect()
+fn changed_keys(config: &NodeConfig, recent: &ChangeLog, begun: Seq) -> Set<Key> {
+    recent.keys_after(begun).take(config.part_entries.saturating_mul(RETAINED_PARTS)).map(|(_, key)| key).collect()
 }

@@ -16,7 +16,7 @@ use star_types::{
 };
 
 use crate::{
-    catch_up::{RecentChanges, Retention},
+    changes::{ChangeLog, Retention},
     config::NodeConfig,
     message::WriteId,
 };
@@ -29,17 +29,22 @@ const RETAINED_BYTES: usize = 4 << 20;
 
 /// Returns how many recent changes to retain in a view.
 #[inline]
-pub(crate) fn changes_retained(config: &NodeConfig, view: &View) -> Retention {
+pub(crate) fn changes_retained(config: &NodeConfig, view: &View, has_readers: bool) -> Retention {
+    let readers_bytes = if has_readers { config.change_log_bytes } else { 0 };
     let (count, bytes) = (config.sessions_max, config.recent_bytes_max);
     if view.learners.is_empty() && view.joining.is_empty() {
-        return Retention { count, bytes };
+        return Retention { count, bytes, readers_bytes };
     }
-    Retention { count: count.max(config.part_entries.saturating_mul(RETAINED_PARTS)), bytes: bytes.max(RETAINED_BYTES) }
+    Retention {
+        count: count.max(config.part_entries.saturating_mul(RETAINED_PARTS)),
+        bytes: bytes.max(RETAINED_BYTES),
+        readers_bytes,
+    }
 }
 
 /// Returns how many writes may get ahead of a learner that has caught up. The other retained changes are a margin for a new leader, and
 /// for a source that is behind.
-fn window(config: &NodeConfig, recent: &RecentChanges) -> usize {
+fn window(config: &NodeConfig, recent: &ChangeLog) -> usize {
     config.part_entries.saturating_mul(RETAINED_PARTS).min(recent.fitting(RETAINED_BYTES)) / 2
 }
 
@@ -62,7 +67,7 @@ impl WriteBudget {
     }
 
     /// Returns the last seq that the leader may assign. A learner that is behind permits one write for every two that it fetches.
-    pub(crate) fn limit(&self, config: &NodeConfig, recent: &RecentChanges, position: Seq) -> Seq {
+    pub(crate) fn limit(&self, config: &NodeConfig, recent: &ChangeLog, position: Seq) -> Seq {
         match self.doubled_limit {
             Some(doubled) => Seq(doubled / 2),
             None => Seq(position.0.saturating_add(window(config, recent) as u64)),

@@ -18,7 +18,7 @@ use super::{
     snapshot::{SnapshotId, State},
     stored::{StampFormat, StoredPart, StoredResumed, StoredWrite},
 };
-use crate::{catch_up::Part, message::Stamp, record::field};
+use crate::{catch_up::Part, changes::Excerpt, message::Stamp, record::field};
 
 /// A journal record. The bytes of its values follow it.
 #[derive(Debug, Serialize, Deserialize)]
@@ -69,6 +69,10 @@ pub(super) enum Change<'a> {
     CopiedByReference(StoredPart, CopiedValues),
     /// The catch-up that follows keeps each acknowledged write up to this seq, or replaces it with a later one. 0 ends that.
     KeptUpTo(Seq),
+    /// The change log continues with this excerpt, which has come with the next catch-up reply.
+    LogExtended(Excerpt),
+    /// The change log of the preceding `State`.
+    LogSaved(Excerpt),
 }
 
 impl Change<'_> {

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use star_types::{
     ClusterState,
-    ids::{Incarnation, StarId, Version},
+    ids::{Epoch, Incarnation, StarId, Version},
     key::Key,
     store::prelude::*,
     view::Replayed,
@@ -17,6 +17,7 @@ use super::{
     snapshot::SnapshotId,
 };
 use crate::{
+    changes::Excerpt,
     context::{Context, Io},
     replica::Replica,
     status::Counters,
@@ -56,15 +57,26 @@ impl Recovered {
         Ok(())
     }
 
-    /// Returns a snapshot's state with a higher version floor, so that no key gets the version of a lost object again.
+    /// Returns a snapshot's state with a higher version floor, so that no key gets the version of a lost object again. It also
+    /// begins a new history, so that watchers learn of the loss.
     pub fn state_after_loss(state: &[u8]) -> Result<Vec<u8>, RecoverError> {
         let mut adapted = Journal { is_on: true, ..Journal::default() };
         for record in decode_all(state) {
             let (mut record, value) = record?;
-            if let Record::Star(_, Change::State(state)) = &mut record {
-                state.version_floor = state.version_floor.after_loss();
+            let mut log = None;
+            match &mut record {
+                Record::Star(star, Change::State(state)) => {
+                    state.version_floor = state.version_floor.after_loss();
+                    let excerpt = Excerpt { history: Epoch(state.epoch.0 + 1), ..Excerpt::default() };
+                    log = Some(Record::Star(*star, Change::LogSaved(excerpt)));
+                }
+                Record::Star(_, Change::LogSaved(_)) => continue,
+                _ => {}
             }
             adapted.add(&record, value);
+            if let Some(log) = log {
+                adapted.add(&log, &[]);
+            }
         }
         Ok(adapted.records)
     }

@@ -1,13 +1,12 @@
 //! Redo: applies each write-ahead log record to a replica during recovery, and leaves the replica ready to rejoin when the replay ends.
 
 use star_types::{
-    ids::Epoch,
+    ids::{Epoch, Seq},
     store::{ValueFault, ValueRef, prelude::*},
 };
 
 use super::{Change, CopiedValues, JournalBug, RecoverError, State};
 use crate::{
-    catch_up::RecentChanges,
     context::{Context, Io},
     message::{Operation, Stamp, WriteHead},
     replica::Replica,
@@ -41,6 +40,15 @@ pub(super) fn redo(replica: &mut Replica, cx: &mut Context<'_, impl Io>, change:
             }
         }
         Change::KeptUpTo(seq) => replica.journal.restore_kept_up_to(seq),
+        Change::LogExtended(excerpt) => replica.extend_changes(cx, &excerpt),
+        Change::LogSaved(excerpt) => {
+            if excerpt.has_readers {
+                // An unfinished copy may have objects whose changes the log lacks.
+                let horizon = Some(replica.changes.horizon()).filter(|horizon| *horizon > replica.order.committed());
+                replica.changes.restart(Seq(0), horizon.unwrap_or(excerpt.omitted));
+            }
+            replica.extend_changes(cx, &excerpt);
+        }
         Change::Exact(seq) => replica.now_exact(cx, seq),
         Change::Snapshot(_) | Change::Detached | Change::Superseded { .. } => {}
         Change::State(state) => redo_state(replica, cx, *state),
@@ -89,7 +97,7 @@ pub(crate) fn restore_state(replica: &mut Replica, cx: &mut Context<'_, impl Io>
     replica.learner.restore_goal(goal);
     // Copied objects may be newer than the committed seq, and the snapshot does not record which ones.
     let is_old = cx.config.has_bug(JournalBug::CopiesTakenForOld);
-    replica.recent = RecentChanges::after(if is_old { committed } else { committed.max(goal) });
+    replica.changes.restart(committed.max(goal), if is_old { committed } else { committed.max(goal) });
     replica.sessions = Sessions::default();
     let remembered = remembered.into_iter().map(Into::into).collect();
     replica.sessions.take(cx.now, remembered, evicted, cx.config.sessions_max);

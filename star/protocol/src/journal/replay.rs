@@ -13,7 +13,8 @@ use super::{
     snapshot::SnapshotId,
 };
 use crate::{
-    catch_up::{Retention, changes_retained},
+    catch_up::changes_retained,
+    changes::Retention,
     context::{Context, Io},
     repair,
     replica::Replica,
@@ -83,7 +84,7 @@ impl<'b> StarReplay<'b> {
         match (self.mode, &change) {
             (Mode::Skipping(snapshot), Change::Snapshot(here)) if *here == snapshot => {
                 self.mode = Mode::Applying;
-                let retention = changes_retained(cx.config, &replica.view);
+                let retention = changes_retained(cx.config, &replica.view, false);
                 self.skip_pending(retention);
                 std::mem::take(&mut self.earlier).restore(replica, retention);
             }
@@ -128,7 +129,7 @@ impl<'b> StarReplay<'b> {
                 if self.is_counted && (incarnation < snapshot.run || position.records < self.records) =>
             {
                 if incarnation == snapshot.run {
-                    self.skip_pending(changes_retained(cx.config, &replica.view));
+                    self.skip_pending(changes_retained(cx.config, &replica.view, false));
                 } else {
                     self.pending.clear();
                     self.earlier = EarlierChanges::default();

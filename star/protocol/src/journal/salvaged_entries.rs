@@ -160,7 +160,7 @@ impl Collector {
             }
             Change::Superseded { epoch, committed: seq } => self.salvaged.commit(epoch, seq),
             Change::Snapshot(_) => self.has_snapshot = true,
-            Change::Epoch { .. } | Change::Committed(_) => {}
+            Change::Epoch { .. } | Change::Committed(_) | Change::LogExtended(_) | Change::LogSaved(_) => {}
             Change::Anew
             | Change::CutAfter(_)
             | Change::FellBehind(_)

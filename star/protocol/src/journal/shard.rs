@@ -19,6 +19,7 @@ use super::{
 };
 use crate::{
     catch_up::Part,
+    changes::Excerpt,
     config::NodeConfig,
     context::{Context, Io},
     membership::Membership,
@@ -299,10 +300,17 @@ impl ShardJournal {
             if cx.config.has_bug(JournalBug::CopiesNotInJournal) {
                 part.to_mut().changes.objects.clear();
             }
+            if let Some(excerpt) = &part.changes.log {
+                self.record_excerpt(cx, order, Excerpt::clone(excerpt));
+            }
             let objects = if self.attachment.is_writing() { &part.changes.objects[..] } else { &[] };
             let (change, bytes) = Change::copied(&part, log_copied(cx.store, objects));
             self.write(cx, order, change, &bytes);
         }
+    }
+
+    pub(crate) fn record_excerpt(&mut self, cx: &mut Context<'_, impl Io>, order: &Order, excerpt: Excerpt) {
+        self.write(cx, order, Change::LogExtended(excerpt), &[]);
     }
 
     pub(crate) fn record_exact(&mut self, cx: &mut Context<'_, impl Io>, order: &Order, seq: Seq) {
@@ -395,7 +403,16 @@ impl ShardJournal {
     }
 
     /// Records a state that replaces all that the earlier records imply.
-    pub(crate) fn record_state(&mut self, cx: &mut Context<'_, impl Io>, order: &Order, state: State) {
+    pub(crate) fn record_state(
+        &mut self,
+        cx: &mut Context<'_, impl Io>,
+        order: &Order,
+        state: State,
+        log: Option<Excerpt>,
+    ) {
         self.write(cx, order, Change::State(Box::new(state)), &[]);
+        if let Some(log) = log {
+            self.write(cx, order, Change::LogSaved(log), &[]);
+        }
     }
 }

@@ -96,6 +96,9 @@ pub(crate) fn start_snapshot(replica: &mut Replica, cx: &mut Context<'_, impl Io
     state.add(&Record::Run(cx.config.incarnation), &[]);
     state.cluster(&cluster);
     state.add(&Record::Star(star, Change::State(Box::new(State::of(replica, cx.config)))), &[]);
+    if let Some(log) = replica.saved_changes(cx) {
+        state.add(&Record::Star(star, Change::LogSaved(log)), &[]);
+    }
     for (_, stamp) in replica.order.iter_ready() {
         let write = replica.buffer.get(&stamp.write).filter(|_| stamp.is_remembered());
         state.ready(cx.store, star, stamp, write);

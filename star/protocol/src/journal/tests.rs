@@ -211,6 +211,7 @@ fn with_a_partial_copy(bug: Option<JournalBug>) -> Server {
         objects: vec![Changed { seq: Seq(0), key: Key::new("k"), object: Some(object) }],
         remembered: Vec::new(),
         evicted: Evicted::default(),
+        log: None,
     };
     let mut c = Server::start(1, Vec::new(), bug);
     c.turn(vec![view(1, 1, [&[0, 1], &[], &[2]]), from_leader(1, Body::Changes { ask: 1, changes }, b"new")]);
@@ -309,7 +310,7 @@ fn omits_copied_objects(bug: Option<JournalBug>) -> bool {
         let objects = objects.to_vec();
         let remembered = Vec::new();
         let evicted = Evicted::default();
-        let changes = Changes { next, committed, forgotten, version_floor, objects, remembered, evicted };
+        let changes = Changes { next, committed, forgotten, version_floor, objects, remembered, evicted, log: None };
         from_leader(1, Body::Changes { ask, changes }, if ask == 1 { b"new" } else { b"" })
     };
     let after = |seq| Since::Writes { after: Seq(seq), objects_after: Seq(60) };
@@ -387,7 +388,7 @@ fn learns_from_an_older_source(bug: Option<Bug>) -> bool {
     let objects = Vec::new();
     let remembered = Vec::new();
     let evicted = Evicted::default();
-    let changes = Changes { next, committed, forgotten, version_floor, objects, remembered, evicted };
+    let changes = Changes { next, committed, forgotten, version_floor, objects, remembered, evicted, log: None };
     c.turn(vec![from_leader(2, Body::Changes { ask, changes }, b"")]);
     !c.node.may_advance().is_empty()
 }

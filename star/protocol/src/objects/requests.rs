@@ -11,8 +11,12 @@ use star_types::{
     error::ErrorCode,
     ids::{RequestId, StarId, Version},
     key::Key,
-    message::{Condition, ListRequest, ObjectRequest, ObjectResponse, ReadPart, ResponseBody, WriteOptions},
-    object::{Attributes, CHUNKS_MAX, Expiry, Guard, INTERNAL_PREFIX, NewTrailer, ObjectInfo, Run, RunId, salted},
+    message::{
+        Condition, FeedAction, ListRequest, ObjectRequest, ObjectResponse, ReadPart, ResponseBody, WriteOptions,
+    },
+    object::{
+        Attributes, CHUNKS_MAX, Expiry, FEED_RUN, Guard, INTERNAL_PREFIX, NewTrailer, ObjectInfo, Run, RunId, salted,
+    },
     protocol::Token,
     replication::{
         lists::{List, ListKind},
@@ -24,6 +28,7 @@ use star_types::{
 
 use super::ObjectBug;
 use crate::{
+    changes::{Unreadable, foreign_cursor},
     config::NodeConfig,
     context::{Context, Io},
     read::ReadKind,
@@ -59,7 +64,7 @@ pub(crate) enum Step {
     Write(NewWrite, Option<Modified>),
     List(List),
     Reply(ResponseBody),
-    /// The request waits for clocks.
+    /// The request waits for clocks, or for the disk.
     Wait,
 }
 
@@ -99,20 +104,20 @@ fn restored_plain_time(options: &WriteOptions, runs: &[Run], condition: Conditio
 /// The validation of object requests, with those that it has delayed.
 #[derive(Debug, Default)]
 pub(crate) struct ObjectRequests {
-    /// Writes with a lifetime that wait for the clocks of other members.
-    awaiting_clocks: Vec<Arrived>,
+    /// Writes with a lifetime that wait for the clocks of other members, and requests about feeds that wait for the disk.
+    waiting: Vec<Arrived>,
     /// The end of the current second of test writes, and their number in it.
     test_writes: (Time, u16),
 }
 
 impl ObjectRequests {
     pub(crate) fn are_waiting(&self) -> bool {
-        !self.awaiting_clocks.is_empty()
+        !self.waiting.is_empty()
     }
 
     /// Returns the waiting requests, which are validated again with each tick.
     pub(crate) fn take_waiting(&mut self) -> Vec<Arrived> {
-        std::mem::take(&mut self.awaiting_clocks)
+        std::mem::take(&mut self.waiting)
     }
 
     pub(crate) fn validate(
@@ -189,6 +194,9 @@ impl ObjectRequests {
             }
             ObjectRequest::TestWrite { star } => self.test_write(cx, star)?,
             ObjectRequest::Scrub { star, starts } => scrub(replicas, cx.now, star, starts)?,
+            ObjectRequest::Feed { star, .. } | ObjectRequest::ListFeeds { star, .. } => {
+                self.feed_request(replicas, cx, star, Arrived { at, token, request, value })?
+            }
             ObjectRequest::Read { key, part, if_version } => Step::Read(key, ReadKind::Object { part, if_version }),
             ObjectRequest::ReadChunk { run, index, range, .. } => {
                 let kind = ReadKind::Object { part: ReadPart::Bytes(range), if_version: None };
@@ -203,9 +211,44 @@ impl ObjectRequests {
         })
     }
 
+    /// Changes or lists the feeds of a shard. The request waits while their records are read from disk.
+    fn feed_request(
+        &mut self,
+        replicas: &[Replica],
+        cx: &Context<'_, impl Io>,
+        star: StarId,
+        arrived: Arrived,
+    ) -> Result<Step, ResponseBody> {
+        ensure(star.0 < cx.config.stars, ErrorCode::BadRequest, || format!("the cluster has no shard {star}"))?;
+        let replica = &replicas[usize::from(star.0)];
+        check(replica.view.refuse_service(cx))?;
+        let shard = replica.shard(cx);
+        let step = match &arrived.request {
+            ObjectRequest::Feed { action: FeedAction::Acknowledge { cluster, .. }, .. }
+                if *cluster != cx.shared.cluster_mark =>
+            {
+                return Err(foreign_cursor());
+            }
+            ObjectRequest::Feed { feed, action, .. } => shard
+                .change_feed(feed, action)
+                .map(|write| write.map_or_else(Step::Reply, |write| Step::Write(write, None))),
+            ObjectRequest::ListFeeds { caller, .. } => {
+                let now_ms = cx.shared.wall_clock.time(cx.now, cx.config).reached_ms;
+                shard.feeds(caller.as_deref(), now_ms).map(|feeds| Step::Reply(ObjectResponse::Feeds(feeds).into()))
+            }
+            _ => unreachable!("only requests about feeds come here"),
+        };
+        let may_wait = cx.now.since(arrived.at) < CLOCK_WAIT_MAX && self.waiting.len() < WAITING_WRITES_MAX;
+        if may_wait && matches!(step, Err(Unreadable::Pending)) {
+            self.waiting.push(Arrived { value: Bytes::new(), ..arrived });
+            return Ok(Step::Wait);
+        }
+        step.map_err(Unreadable::error)
+    }
+
     /// Keeps a write until the next tick, or refuses it.
     fn await_clocks(&mut self, cx: &Context<'_, impl Io>, write: Arrived) -> Result<Step, ResponseBody> {
-        let waiting = &mut self.awaiting_clocks;
+        let waiting = &mut self.waiting;
         let bytes: usize = waiting.iter().chain([&write]).map(|write| write.value.len()).sum();
         if cx.now.since(write.at) < CLOCK_WAIT_MAX
             && waiting.len() < WAITING_WRITES_MAX
@@ -294,9 +337,9 @@ fn awaits_clocks(cx: &Context<'_, impl Io>, request: &ObjectRequest) -> bool {
         && !cx.config.has_bug(ObjectBug::DeadlineWithoutMajority)
 }
 
-/// Keeps a client from setting a guard by a reference to its run.
+/// Keeps a client from imitating a guard or a feed by a reference to its run.
 fn check_unreserved(runs: impl IntoIterator<Item = RunId>) -> Result<(), ResponseBody> {
-    ensure(!runs.into_iter().any(Guard::is_run), ErrorCode::BadRequest, || {
+    ensure(!runs.into_iter().any(|run| Guard::is_run(run) || run == FEED_RUN), ErrorCode::BadRequest, || {
         "a run's id is reserved; use a random one".into()
     })
 }

@@ -6,7 +6,7 @@
 use star_types::ids::Seq;
 
 use crate::{
-    catch_up::{RecentChanges, Retention},
+    changes::{ChangeLog, Retention},
     journal::{Change, stored::StoredWrite},
     message::Stamp,
     replica::Replica,
@@ -17,7 +17,7 @@ use crate::{
 pub(super) struct EarlierChanges {
     writes: u64,
     /// The writes are numbered from 1, because only the snapshot tells their seqs.
-    changes: RecentChanges,
+    changes: ChangeLog,
 }
 
 impl EarlierChanges {
@@ -39,23 +39,23 @@ impl EarlierChanges {
     fn add_write(&mut self, stamp: &Stamp, head: Option<&StoredWrite<'_>>, retention: Retention) {
         self.writes += 1;
         if let Some(head) = head.filter(|_| stamp.effect().is_some()) {
-            self.changes.push(Seq(self.writes), &head.key, retention);
+            self.changes.push_keys([(Seq(self.writes), &*head.key)].into_iter(), &retention);
         }
     }
 
     /// Gives the committed changes to a replica that has the snapshot's state. The last write is the last one that is ready there.
     pub(super) fn restore(self, replica: &mut Replica, retention: Retention) {
         let Some(start) = replica.order.ready().0.checked_sub(self.writes) else { return };
-        let forgotten = Seq(start + self.changes.forgotten().0);
+        let forgotten = Seq(start + self.changes.horizon().0);
         let committed = replica.order.committed();
-        // An unfinished copy may have objects that are newer than its committed seq.
-        if forgotten >= committed || replica.recent.forgotten() > committed {
+        // An unfinished copy may have objects that are newer than its committed seq. A saved change log is complete.
+        if forgotten >= committed || replica.changes.horizon() > committed || !replica.changes.is_empty() {
             return;
         }
-        replica.recent = RecentChanges::after(forgotten);
-        let changes = self.changes.after_seq(Seq(0)).map(|(number, key)| (Seq(start + number.0), key));
+        replica.changes.restart(committed, forgotten);
+        let changes = self.changes.keys_after(Seq(0)).map(|(number, key)| (Seq(start + number.0), key));
         for (seq, key) in changes.take_while(|(seq, _)| *seq <= committed) {
-            replica.recent.push(seq, &key, retention);
+            replica.changes.push_keys([(seq, &key)].into_iter(), &retention);
         }
     }
 }

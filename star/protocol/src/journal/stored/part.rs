@@ -74,7 +74,7 @@ fn in_stored_order(committed: Seq, forgotten: Seq) -> (Seq, Seq) {
 impl StoredPart {
     /// Converts a part that was applied. Also returns the bytes that follow its record, which lack the `referenced` values.
     pub(in crate::journal) fn new(part: &Part, referenced: &CopiedValues) -> (Self, Vec<u8>) {
-        let Changes { next, committed, forgotten, version_floor, objects, remembered, evicted } = &part.changes;
+        let Changes { next, committed, forgotten, version_floor, objects, remembered, evicted, log: _ } = &part.changes;
         let mut values = &part.values[..];
         let mut bytes = Vec::new();
         let entry = |(index, changed): (u32, &Changed)| {
@@ -147,7 +147,8 @@ impl StoredPart {
         }
         let (committed, forgotten) = in_stored_order(committed, forgotten);
         let remembered = results.into_iter().map(Into::into).collect();
-        let changes = Changes { next: next.0, committed, forgotten, version_floor, objects, remembered, evicted };
+        let changes =
+            Changes { next: next.0, committed, forgotten, version_floor, objects, remembered, evicted, log: None };
         Some(Part { since: since.map(|since| since.0), changes, values: values.into() })
     }
 

@@ -224,6 +224,7 @@ fn parts() -> [(&'static str, Part, CopiedValues); 3] {
         objects,
         remembered: remembered(),
         evicted: EVICTED,
+        log: None,
     };
     let since = Some(Since::Objects { begun: Some(Seq(30)), after: Some("a".into()) });
     let part = Part { since, changes: changes.clone(), values: [&b"123"[..], &[0; 32], b"end"].concat().into() };

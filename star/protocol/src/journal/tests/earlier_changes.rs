@@ -42,5 +42,5 @@ fn writes_before_a_gap_are_not_taken_for_the_last_ones_of_a_snapshot() {
     store.restore(&snapshots[0]);
     let states = snapshots.iter().map(|one| &*one.state);
     let (node, _) = StarNode::try_recover(Time::ZERO, config, store, states, log.into_iter()).unwrap();
-    assert_eq!(node.replicas()[0].recent.forgotten(), Seq(1));
+    assert_eq!(node.replicas()[0].changes.horizon(), Seq(1));
 }

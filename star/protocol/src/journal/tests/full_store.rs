@@ -25,6 +25,7 @@ fn whole_scan(committed: u64, objects: Vec<Changed>, values: Vec<u8>) -> Input<M
         objects,
         remembered: Vec::new(),
         evicted: Evicted::default(),
+        log: None,
     };
     from_leader(2, Body::Changes { ask: 1, changes }, values.leak())
 }

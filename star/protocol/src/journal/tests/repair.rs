@@ -242,6 +242,7 @@ fn a_learner_on_a_full_disk_applies_deletes_and_takes_values_later() {
             objects: vec![object("k1"), object("k4")],
             remembered: Vec::new(),
             evicted: Evicted::default(),
+            log: None,
         };
         c.turn(vec![from(A, 2, Body::Changes { ask, changes }, b"valuevalue")]);
         Some(since)
@@ -408,8 +409,16 @@ fn joins_before_its_snapshot(bug: Option<JournalBug>) -> bool {
     let objects = Vec::new();
     let remembered = Vec::new();
     let evicted = Evicted::default();
-    let changes =
-        Changes { next, committed, forgotten: Seq(0), version_floor: Version(0), objects, remembered, evicted };
+    let changes = Changes {
+        next,
+        committed,
+        forgotten: Seq(0),
+        version_floor: Version(0),
+        objects,
+        remembered,
+        evicted,
+        log: None,
+    };
     c.turn(vec![
         state(2, 5, [&[0, 1], &[], &[2]], |_| {}),
         from_leader(5, Body::Changes { ask: 1, changes }, b""),

@@ -28,6 +28,7 @@ fn part(ask: u64, next: Since, key: &str) -> Body {
         objects: vec![Changed { seq: Seq(0), key: Key::new(key), object: Some(object) }],
         remembered: Vec::new(),
         evicted: Evicted::default(),
+        log: None,
     };
     Body::Changes { ask, changes }
 }

@@ -157,6 +157,7 @@ fn copied_values_are_referenced_among_small_ones() {
         objects: ["a", "b", "c"].into_iter().zip(&values).map(object).collect(),
         remembered: Vec::new(),
         evicted: Evicted::default(),
+        log: None,
     };
     let (mut c, _) = start(1, &files, Vec::new(), None);
     c.turn(vec![view(1, 1, [&[0, 1], &[], &[2]]), from(A, 1, Body::Changes { ask: 1, changes }, &values.concat())]);
