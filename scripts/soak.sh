@@ -243,6 +243,7 @@ s3/planted s3_tests -k a_planted_bug_is_found
 s3/versions s3_tests -m soak -k behind_many_versions
 s3/quotas s3_tests -m soak -k a_periodic_scan
 s3/retries s3_tests -m soak -k drops_the_receipt
+s3/webhooks measured_tests a_large_trial_loses_no_event
 s3/cost measured_tests test_request_cost
 s3/memory s3_memory_tests
 s3/import import_tests

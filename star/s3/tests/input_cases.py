@@ -19,6 +19,7 @@ HARMLESS = {
     ".OptionalObjectAttributes": "only archived objects have a RestoreStatus, and Star archives none",
     "CopyObject.AnnotationDirective": "objects have no annotations to copy or to leave out",
     ".TransitionDefaultMinimumObjectSize": "it limits transitions, which are refused",
+    ".SkipDestinationValidation": "Star sends no test event to a target anyway",
     ".ConfirmRemoveSelfBucketAccess": "no policy can take the policy away from an admin",
     "PutObjectLockConfiguration.Token": "it permits object lock in an existing bucket, which needs no token",
     ".AccessControlPolicy.Owner.ID": "an ACL cannot change an owner, also at Amazon",
@@ -73,6 +74,12 @@ RULE = "LifecycleConfiguration.Rules"
 LIFECYCLE = under(RULE, {"ID": "a", "Status": "Enabled", "Expiration.Days": 5})
 CORS = "CORSConfiguration.CORSRules"
 DEFAULT = "ObjectLockConfiguration.Rule.DefaultRetention"
+#: The test adds these two webhooks.
+HOOKS = {name: f"arn:minio:sqs::{name}:webhook" for name in ("first", "second")}
+#: The second form is the older one.
+QUEUES = "NotificationConfiguration.QueueConfigurations"
+QUEUE = "NotificationConfiguration.QueueConfiguration"
+KEY_FILTER = under(f"{QUEUES}.Filter.Key.FilterRules", {"Name": "prefix", "Value": "a"})
 BLOCKS = ["BlockPublicAcls", "IgnorePublicAcls", "BlockPublicPolicy", "RestrictPublicBuckets"]
 SETTINGS = ["Cors", "Encryption", "Lifecycle", "OwnershipControls", "Policy", "Tagging"]
 
@@ -103,6 +110,10 @@ CALLS: dict[str, Arguments] = {
     "PutBucketCors": under(CORS, {"AllowedMethods": "GET", "AllowedOrigins": "*"}),
     "PutBucketLifecycle": LIFECYCLE,
     "PutBucketLifecycleConfiguration": LIFECYCLE,
+    "GetBucketNotification": {},
+    "GetBucketNotificationConfiguration": {},
+    "PutBucketNotification": under(QUEUE, {"Queue": HOOKS["first"], "Events": "s3:ObjectCreated:*"}),
+    "PutBucketNotificationConfiguration": under(QUEUES, {"QueueArn": HOOKS["first"], "Events": "s3:ObjectCreated:*"}),
     "PutBucketOwnershipControls": {"OwnershipControls.Rules.ObjectOwnership": "ObjectWriter"},
     "PutBucketPolicy": {"Policy": policy(statement("Allow", "GetObject", f"{BUCKET}/a"))},
     "PutBucketTagging": TAGS,
@@ -240,6 +251,10 @@ APPLIED: dict[str, Any] = {
             **tag_filter("Filter.And.Tags"),
         },
     ),
+    **under(f".{QUEUE}", {"Id": "a", "Queue": HOOKS["second"], "Event": "s3:*", "Events": "s3:*"}),
+    **under(f".{QUEUES}", {"Id": "a", "QueueArn": HOOKS["second"], "Events": "s3:*"}),
+    f".{QUEUES}.Filter.Key.FilterRules.Name": Change("suffix", KEY_FILTER),
+    f".{QUEUES}.Filter.Key.FilterRules.Value": Change("b", KEY_FILTER),
     ".ObjectSizeGreaterThan": 5,
     ".ObjectSizeLessThan": 5,
     ".Policy": policy(statement("Allow", "GetObject", f"{BUCKET}/b")),

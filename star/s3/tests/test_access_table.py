@@ -117,7 +117,10 @@ def bucket_rows(bucket: Bucket) -> Iterator[Row]:
         Row("GET", "?versions", "read write admin"),
         Row("GET", "?uploads", READERS),
         *(Row("GET", f"?{name}", ANY_RIGHT) for name in ("location", "object-lock", "versioning")),
-        *(Row("GET", f"?{name}", READERS) for name in ("acl", "policy", "policyStatus", "quota", "usage")),
+        *(
+            Row("GET", f"?{name}", READERS)
+            for name in ("acl", "notification", "policy", "policyStatus", "quota", "usage")
+        ),
         Row("GET", "?cors", READERS, result="NoSuchCORSConfiguration"),
         Row("GET", "?encryption", READERS, result="ServerSideEncryptionConfigurationNotFoundError"),
         Row("GET", "?lifecycle", READERS, result="NoSuchLifecycleConfiguration"),
@@ -131,6 +134,7 @@ def bucket_rows(bucket: Bucket) -> Iterator[Row]:
         Row("PUT", "?cors", WRITERS, CORS),
         Row("PUT", "?encryption", WRITERS, "<E/>", result="NotImplemented"),
         Row("PUT", "?lifecycle", NOT_DENIED, LIFECYCLE),
+        Row("PUT", "?notification", MANAGERS, "<NotificationConfiguration/>"),
         Row("PUT", "?object-lock", MANAGERS, "<O><ObjectLockEnabled>Enabled</ObjectLockEnabled></O>"),
         Row("PUT", "?ownershipControls", MANAGERS, OWNERSHIP.format("BucketOwnerEnforced")),
         Row("PUT", "?ownershipControls", "admin", OWNERSHIP.format("ObjectWriter")),

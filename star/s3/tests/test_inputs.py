@@ -18,7 +18,7 @@ from botocore.exceptions import ClientError
 from buckets import Bucket, Upload, tag_set
 from checks import checksum, outcome, refused
 from forms import BOUNDARY, form, signed_fields
-from gateway import ADMIN, S3, Gateway, unique_name
+from gateway import ADMIN, S3, Gateway, single, unique_name
 from input_cases import (
     APPLIED,
     BUCKET,
@@ -26,6 +26,7 @@ from input_cases import (
     CURRENT,
     HARMLESS,
     HARMLESS_HEADERS,
+    HOOKS,
     LATER,
     LOCKED,
     OLD,
@@ -36,6 +37,7 @@ from input_cases import (
 )
 from raw_http import Response, fetch, send
 from signer import Signer
+from webhook_receiver import Receiver
 
 pytestmark = pytest.mark.extended
 
@@ -186,12 +188,15 @@ def new_scene(s3: S3, operation: str) -> Scene:
 
 
 @pytest.fixture(scope="module")
-def client(gateway: Gateway) -> S3:
-    """A client that sends exactly the arguments that it gets."""
+def client(tmp_path_factory: pytest.TempPathFactory) -> Iterator[S3]:
+    """A client that sends exactly the arguments that it gets. Its gateway has webhooks, so no other test shares it."""
     checksums = {"request_checksum_calculation": "when_required", "response_checksum_validation": "when_required"}
-    s3 = gateway.client(ADMIN, None, parameter_validation=False, **checksums)
-    s3.meta.events.unregister("before-parameter-build.s3", botocore.handlers.validate_bucket_name)
-    return s3
+    with single(tmp_path_factory.mktemp("inputs"), "--data", "data") as gateway, Receiver().running() as receiver:
+        for name in HOOKS:
+            gateway.star("webhook", "add", name, receiver.url)
+        s3 = gateway.client(ADMIN, None, parameter_validation=False, **checksums)
+        s3.meta.events.unregister("before-parameter-build.s3", botocore.handlers.validate_bucket_name)
+        yield s3
 
 
 def classified(operation: str, kind: str) -> list[tuple[str, list[str], Shape]]:

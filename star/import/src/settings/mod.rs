@@ -315,7 +315,7 @@ pub enum Setting {
     Quota,
     /// Server-side encryption, which Star lacks.
     Encryption,
-    /// Event notifications, which Star lacks.
+    /// Event notifications, whose targets an admin must name in Star.
     Notification,
     /// Replication to another server, which Star lacks.
     Replication,

@@ -125,6 +125,7 @@ fn headers(operation: &str) -> &'static [Names] {
         "DeleteBucket" => &[&["x-minio-force-delete"]],
         "PutBucketAcl" | "PutObjectAcl" => &[CHECKSUMS, &["acl"]],
         "PutBucketLifecycleConfiguration" => &[CHECKSUMS, &["transition-default-minimum-object-size"]],
+        "PutBucketNotificationConfiguration" => &[CHECKSUMS, &["skip-destination-validation"]],
         "PutBucketPolicy" => &[CHECKSUMS, &["confirm-remove-self-bucket-access"]],
         "PutObjectLockConfiguration" => &[CHECKSUMS, &["bucket-object-lock-token"]],
         _ if operation.starts_with("Put") => &[CHECKSUMS],
