@@ -255,10 +255,10 @@ def test_a_feed_ends_with_its_rules_or_its_bucket(gateway: Gateway, bucket: Buck
     assert has_feed(gateway, bucket)
     assert bucket.name in attempt(gateway, "webhook", "remove", hook.name).stderr
     configure(bucket)
-    assert not has_feed(gateway, bucket)
+    wait_until(lambda: not has_feed(gateway, bucket))
     configure(bucket, rule(hook.name))
     bucket.delete_bucket()
-    assert not has_feed(gateway, bucket)
+    wait_until(lambda: not has_feed(gateway, bucket))
     gateway.star("webhook", "remove", hook.name)
     assert hook.name not in gateway.star("webhook", "list")
     assert attempt(gateway, "webhook", "remove", hook.name).returncode == 1

@@ -153,6 +153,9 @@ async fn keep_delivering(store: Rc<Store>, bucket: String, target: Target, regio
         if is_configured().await? {
             // A gateway may have stopped after it had created the feed in some shards.
             feeds::create(client, &bucket, webhook, &client.feeds().await?).await?;
+            if !is_configured().await? {
+                return store.buckets().align_feeds(&bucket).await;
+            }
             Box::pin(delivery::run(&store, &bucket, &target, &region)).await?;
         }
         Ok(())
