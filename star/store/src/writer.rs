@@ -21,7 +21,7 @@ use star_core::{
     Clock, Key, StarId, Time, Version,
     ids::Seq,
     memory::{Consumer, Gauge},
-    message::{Capacity, Position, RoomPlace},
+    message::{Capacity, RoomPlace},
     note::Note,
     object::{CHUNK_BYTES, Catalog},
     space::{self, Amount, CopyRole, StarCopy},

@@ -227,7 +227,7 @@ impl Watch {
         if next.cluster() != cx.shared.cluster_mark {
             return Attempt::Answer(foreign_cursor());
         }
-        let mut reader = Reader::new(ChangeBatch { next, ..ChangeBatch::default() }, self.limit);
+        let mut reader = Reader::new(ChangeBatch { next: next.clone(), ..ChangeBatch::default() }, self.limit);
         let mut obstacle = None;
         for shard in replicas().map(|replica| replica.shard(cx)) {
             let Some(name) = &self.feed else {
@@ -244,10 +244,12 @@ impl Watch {
             }
         }
         let batch = reader.batch;
-        if !batch.changes.is_empty() || !batch.missed.is_empty() {
+        let has_news = !batch.changes.is_empty() || !batch.missed.is_empty();
+        // A response has a position in each shard, which may have to come from the feed's record.
+        if has_news && (obstacle.is_none() || self.stars.iter().all(|star| batch.next.get(*star).is_some())) {
             return Attempt::Answer(ResponseBody::Changes(Box::new(batch)));
         }
-        self.cursor = Some(batch.next);
+        self.cursor = Some(if has_news { next } else { batch.next });
         match obstacle {
             None => Attempt::Idle,
             Some(pending @ Unreadable::Pending) => Attempt::Blocked(pending.error()),
