@@ -9,6 +9,8 @@ mod feed;
 mod log;
 mod prefix_map;
 mod reader;
+#[cfg(test)]
+mod tests;
 mod watched;
 mod watches;
 

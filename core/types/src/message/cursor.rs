@@ -118,7 +118,7 @@ mod tests {
 
     #[test]
     fn the_text_is_stable_and_survives_a_line_break() {
-        assert_eq!(cursor().to_string(), "c1BwIAAQECAawC");
+        assert_eq!(cursor().to_string(), "c1BwIAAQECAawCdH781A");
         assert_eq!(format!("{}\r\n", cursor()).parse(), Ok(cursor()));
     }
 

@@ -374,3 +374,24 @@ impl Feed {
 fn age_ms(now_ms: u64, time_ms: u64) -> u64 {
     if time_ms == 0 { 0 } else { now_ms.saturating_sub(time_ms) }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_stored_form_is_stable() {
+        let end = ShardPosition { star: StarId(0), history: Epoch(4), seq: Seq(5) };
+        let config = FeedConfig { age_ms_max: 2, bytes_max: 3, consumer: Some("c".into()), ..FeedConfig::new("p") };
+        let segments = vec![Segment { run: 9.into(), last: Seq(10), count: 11, bytes: 12, first_ms: 13, last_ms: 14 }];
+        let new = Feed::configure(None, end, "n", &config).expect("a new feed");
+        let feed = Feed { dropped: Seq(6), last_gap: Seq(7), archived: Seq(8), segments, tail: vec![15], ..new };
+        let value = feed.to_write(Key::new("k")).value;
+        let (record, trailer) = Trailer::split(&value).expect("a trailer");
+        assert_eq!(
+            record,
+            b"\x01\x01n\x01\x01p\x02\x03\x01\x01c\x04\x05\x06\x07\x08\x01\x09\x0a\x0b\x0c\x0d\x0e\x01\x0f"
+        );
+        assert_eq!(trailer.runs().iter().map(|run| run.id).collect::<Vec<_>>(), [9.into(), FEED_RUN]);
+    }
+}

@@ -96,6 +96,8 @@ fn records_of_the_server_and_of_a_star_match_the_checked_in_bytes() {
     };
     let head = head();
     let written = stamp(Outcome::Written(Version(9)));
+    let excerpt =
+        crate::message::Excerpt { history: Epoch(5), omitted: Seq(6), has_readers: true, entries: "e".into() };
     let of_server = [
         ("run", Record::Run(Incarnation(1_700_000_000_000))),
         ("cluster", Record::Cluster(b"{}"[..].into())),
@@ -113,6 +115,8 @@ fn records_of_the_server_and_of_a_star_match_the_checked_in_bytes() {
         ("detached", Change::Detached),
         ("superseded", Change::Superseded { epoch: Epoch(1), committed: Seq(2) }),
         ("kept_up_to", Change::KeptUpTo(Seq(4))),
+        ("log_extended", Change::LogExtended(excerpt.clone())),
+        ("log_saved", Change::LogSaved(excerpt)),
         ("state", Change::State(Box::new(state))),
         ("ready_by_reference", Change::ReadyByReference(written, (&head).into(), reference())),
     ];
