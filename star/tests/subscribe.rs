@@ -5,19 +5,48 @@ use std::{collections::BTreeSet, time::Duration};
 use bytes::Bytes;
 use star::{
     BlockingClient, CasOutcome, ClientError, Condition, Cursor, ErrorCode, Event, FeedConfig, Mirror, Options,
-    StarClient, StarCluster, Subscription,
+    ServerOptions, StarClient, StarCluster, StarServer, Subscription,
 };
 use star_core::{
     Epoch, StarId,
+    cluster::ServerInfo,
     message::{FeedAction, FeedName, ObjectRequest, ShardPosition},
     network::ClientOptions,
 };
-use star_test_support::{block_on, time_limit};
+use star_test_support::{block_on, free_port, time_limit};
 
 use crate::long_lease;
 
-/// The changes of so many keys of 1,000 bytes exceed a server's log.
-const FLOOD_KEYS: usize = 40_000;
+/// So many changes with keys of 1,000 bytes exceed the log of a [`SmallLog`] several times.
+const FLOOD_KEYS: usize = 3000;
+
+/// A server whose change log has 512 KiB.
+struct SmallLog {
+    server: StarServer,
+    _directory: tempfile::TempDir,
+}
+
+impl SmallLog {
+    fn start() -> Self {
+        let directory = tempfile::tempdir().expect("a directory");
+        let mut config = long_lease::config();
+        config.cluster.servers = vec![ServerInfo::new("a", format!("127.0.0.1:{}", free_port()))];
+        config.store.directory = directory.path().join("store");
+        config.store.capacity_bytes = 64 << 20;
+        config.limits.value_bytes_max = 8 << 20;
+        config.service.directory = directory.path().join("service");
+        config.server.writers = 1;
+        let mut options = ServerOptions::from_config(&config, "a").expect("options");
+        options.node.change_log_bytes = (512 << 10) / usize::from(options.node.stars);
+        options.node.recent_bytes_max = options.node.change_log_bytes;
+        let listener = options.bind().expect("a free port");
+        Self { server: StarServer::start_on(listener, options).expect("it starts"), _directory: directory }
+    }
+
+    fn addrs(&self) -> [String; 1] {
+        [self.server.addr().to_owned()]
+    }
+}
 
 async fn client(addrs: &[String]) -> StarClient {
     let network = ClientOptions { request_timeout: time_limit(), ..ClientOptions::default() };
@@ -51,7 +80,7 @@ async fn next_keys(subscription: &mut Subscription, count: usize) -> BTreeSet<St
 
 async fn write_all(client: &StarClient, keys: impl Iterator<Item = String>) -> BTreeSet<String> {
     let keys: Vec<_> = keys.collect();
-    for part in keys.chunks(500) {
+    for part in keys.chunks(50) {
         let objects: Vec<_> = part.iter().map(|key| (key.as_str(), Bytes::from_static(b"v"))).collect();
         client.set_many(&objects).await.expect("writes");
     }
@@ -130,9 +159,9 @@ fn the_cursor_after_each_event_continues_with_exactly_the_rest() {
 
 #[test]
 fn only_the_subscriber_of_a_flooded_prefix_has_a_gap() {
+    let server = SmallLog::start();
     block_on(async {
-        let cluster = long_lease::cluster(1).await;
-        let client = client(&addrs(&cluster)).await;
+        let client = client(&server.addrs()).await;
         let mut quiet = client.subscribe("quiet/").await.expect("an answer");
         let mut slow = client.subscribe("busy/").await.expect("an answer");
         client.set("quiet/1", "v").await.expect("a write");
@@ -246,9 +275,9 @@ fn repeating_a_creation_completes_a_feed() {
 
 #[test]
 fn a_feed_outlasts_the_log_and_has_a_gap_only_beyond_its_limit() {
+    let server = SmallLog::start();
     block_on(async {
-        let cluster = long_lease::cluster(1).await;
-        let client = client(&addrs(&cluster)).await;
+        let client = client(&server.addrs()).await;
         client.create_feed("large", FeedConfig::new("k/")).await.expect("a feed");
         client.create_feed("small", FeedConfig { bytes_max: 1 << 20, ..FeedConfig::new("k/") }).await.expect("a feed");
         flood(&client, "k/").await;
@@ -295,13 +324,13 @@ fn a_mirror_follows_writes_and_deletes_across_a_failover() {
 /// The mirror's runtime stands still while another one floods the prefix.
 #[test]
 fn a_mirror_reloads_after_a_gap() {
-    let cluster = block_on(long_lease::cluster(1));
+    let server = SmallLog::start();
     let options = Options { give_up_after: time_limit(), ..Options::default() };
-    let paused = BlockingClient::connect(&addrs(&cluster), options).expect("the cluster answers");
+    let paused = BlockingClient::connect(&server.addrs(), options).expect("the cluster answers");
     paused.set("m/gone", "v").expect("a write");
     let mut mirror = paused.wait(paused.client().expect("a client").mirror("m/")).flatten().expect("a mirror");
     let keys = block_on(async {
-        let client = client(&addrs(&cluster)).await;
+        let client = client(&server.addrs()).await;
         client.delete("m/gone", Condition::Always).await.expect("a delete");
         client.set("m/early", "v").await.expect("a write");
         flood(&client, "m/").await;
