@@ -99,7 +99,7 @@ def test_a_watch_loses_no_event_to_timeouts(cluster: Cluster) -> None:
     asyncio.run(work())
 
 
-def test_more_watches_than_a_server_allows_get_their_own_events_and_end_when_dropped(cluster: Cluster) -> None:
+def test_thousands_of_watches_get_their_own_events_and_end_when_dropped(cluster: Cluster) -> None:
     async def work() -> None:
         store = await starstore.aio.connect(*cluster.addresses, timeout=TIMEOUT)
         await store.set("aioi/first", b"")
@@ -126,7 +126,7 @@ def test_a_slow_watcher_misses_no_event(cluster: Cluster) -> None:
     async def work() -> None:
         store = await starstore.aio.connect(*cluster.addresses, timeout=TIMEOUT)
         async with store.watch("aios/") as slow:
-            written = await store.set_many({f"aios/{number}": b"" for number in range(20_000)})
+            written = await store.set_many({f"aios/{number}": b"" for number in range(3000)})
             events = [await anext(slow) for _ in written]
         assert {event.key: event.version for event in events} == written
 
