@@ -258,6 +258,22 @@ groups:
           summary: Cluster {{ $labels.cluster }} has no intact backup of the whole site in a repository
           description: See `star status`. Set up star-backup.timer or the CronJob, or read its log. It needs the key folder or an admin key.
 
+      # A scrape lacks the metrics of feeds if the servers are slow.
+      - alert: StarFeedBehind
+        expr: max by (cluster) (last_over_time(star_feeds_max_used_ratio[2m])) >= 0.5
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: A feed of {{ $labels.cluster }} has used {{ $value | humanizePercentage }} of its limit, and drops changes beyond that
+          description: Run `star feed list`. Start the feed's consumer, or the webhook's receiver.
+
+      - alert: StarFeedGap
+        expr: max by (cluster) (last_over_time(star_feeds_with_gap[2m])) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: A feed of {{ $labels.cluster }} has dropped changes that were not consumed
+          description: Run `star feed list`. Start the feed's consumer or the webhook's receiver, and have it list the objects again.
+
       - alert: StarS3Errors
         expr: >-
           sum by (instance) (rate(star_s3_request_errors_total{code=~"InternalError|SlowDown"}[5m]))

@@ -32,7 +32,7 @@ use hyper::StatusCode;
 use star_core::{
     Clock, Time,
     config::{AdminConfig, Config},
-    message::{Local, ResponseBody, Wire, frame::FrameKind},
+    message::{FeedStatus, Local, ResponseBody, Wire, frame::FrameKind},
     metrics::RequestMetrics,
     network::TcpClient,
     planted::is_planted,
@@ -69,6 +69,8 @@ const TEST_WRITES_CACHED_FOR: Duration = Duration::from_secs(1);
 const BUCKETS_CACHED_FOR: Duration = Duration::from_secs(30);
 
 const BACKUPS_CACHED_FOR: Duration = Duration::from_secs(5);
+
+const FEEDS_CACHED_FOR: Duration = Duration::from_secs(5);
 
 /// What a process shows on its admin port.
 pub struct Options {
@@ -193,6 +195,7 @@ impl AdminPort {
                 test_writes: Cache::default(),
                 buckets: Cache::default(),
                 backups: Cache::default(),
+                feeds: Cache::default(),
                 readiness: Cache::default(),
                 console: Console::default(),
             });
@@ -248,6 +251,7 @@ struct State {
     test_writes: Cache<BTreeMap<String, String>>,
     buckets: Cache<Option<Buckets>>,
     backups: Cache<Option<Backups>>,
+    feeds: Cache<Vec<FeedStatus>>,
     readiness: Cache<anyhow::Result<()>>,
     console: Console,
 }
@@ -320,8 +324,19 @@ impl State {
     /// Tries writes, and returns the judgement of `star status`.
     async fn health(&self, cluster: &ClusterStatus) -> Assessment {
         let send = async { status::test_writes(cluster, REQUEST_TIMEOUT, &self.credentials()).await };
-        let failed = self.test_writes.get_for(TEST_WRITES_CACHED_FOR, Box::pin(send)).await;
-        judge(&ClusterStatus { failed_test_writes: Rc::unwrap_or_clone(failed), ..cluster.clone() })
+        let (failed, feeds) =
+            tokio::join!(self.test_writes.get_for(TEST_WRITES_CACHED_FOR, Box::pin(send)), self.feeds(cluster));
+        let failed_test_writes = Rc::unwrap_or_clone(failed);
+        judge(&ClusterStatus { failed_test_writes, feeds: Rc::unwrap_or_clone(feeds), ..cluster.clone() })
+    }
+
+    /// Returns none if the feeds cannot be listed.
+    async fn feeds(&self, cluster: &ClusterStatus) -> Rc<Vec<FeedStatus>> {
+        if judge(cluster).level == Level::Unavailable {
+            return Rc::default();
+        }
+        let options = self.client_options(REQUEST_TIMEOUT, self.credentials());
+        self.feeds.get_for(FEEDS_CACHED_FOR, Box::pin(status::feeds::gather(cluster, options, REQUEST_TIMEOUT))).await
     }
 
     /// Returns `None` if the buckets cannot be read.

@@ -12,6 +12,7 @@ use rustix::time::{ClockId, clock_gettime};
 use star_core::{
     config::Config,
     memory::MemoryUsage,
+    message::FeedStatus,
     metrics::{Histogram, RequestMetrics},
     security::Refusal,
     status::ServerStatus,
@@ -56,11 +57,16 @@ pub(super) async fn respond(state: &State, detail: Detail) -> Response {
     }
     if !own_servers.is_empty() {
         let cluster = state.cluster().await;
-        let (health, known_buckets, backups) =
-            tokio::join!(state.health(&cluster), state.buckets(&cluster), state.backups(&cluster));
+        let (health, known_buckets, backups, feeds) = tokio::join!(
+            state.health(&cluster),
+            state.buckets(&cluster),
+            state.backups(&cluster),
+            state.feeds(&cluster)
+        );
         add_cluster(&mut out, &cluster, &health, config);
         add_problems(&mut out, &cluster, &health);
         add_moves(&mut out, &cluster.storage.moves);
+        add_feeds(&mut out, &feeds, detail);
         if let Some(known) = &*known_buckets {
             add_buckets(&mut out, known, detail);
         }
@@ -236,6 +242,25 @@ fn add_buckets(out: &mut Exposition, Buckets { count, listed }: &Buckets, detail
             if let Some(value) = value {
                 out.add_with(metric, help, &[("bucket", name)], value);
             }
+        }
+    }
+}
+
+/// Adds the metrics of feeds, if there are any. A feed's name may contain that of a bucket, so alerts use the totals.
+fn add_feeds(out: &mut Exposition, feeds: &[FeedStatus], detail: Detail) {
+    let ratio = |percent: u32| f64::from(percent) / 100.0;
+    let Some(fullest) = feeds.iter().map(|feed| feed.used_percent).max() else { return };
+    out.add("star_feeds_max_used_ratio", "The highest use of any feed's limit of age or bytes.", ratio(fullest));
+    let gaps = feeds.iter().filter(|feed| feed.has_gap).count();
+    out.add("star_feeds_with_gap", "Feeds that have dropped changes which were not consumed.", gaps);
+    for feed in feeds.iter().filter(|_| detail == Detail::Complete) {
+        for (name, help, value) in [
+            ("star_feed_pending_changes", "The changes that are not acknowledged.", feed.pending as f64),
+            ("star_feed_lag_seconds", "The age of the oldest pending change.", feed.lag_ms as f64 / 1e3),
+            ("star_feed_used_ratio", "The use of a feed's limit of age or bytes.", ratio(feed.used_percent)),
+            ("star_feed_gap", "Whether a feed has dropped pending changes.", f64::from(feed.has_gap)),
+        ] {
+            out.add_with(name, help, &[("feed", feed.name.as_str())], value);
         }
     }
 }

@@ -3,7 +3,7 @@
 use star_core::status::{ServerStatus, Warning, WarningKind, list};
 
 use super::{Problem, ProblemKind, cluster::Cluster, replicas};
-use crate::status::security::expiring_certificates;
+use crate::status::{feeds, security::expiring_certificates};
 
 pub(super) fn find(cluster: &Cluster<'_>) -> Vec<Problem> {
     let mut advice = lost_stores(cluster, |own| own.journal.is_some());
@@ -20,6 +20,7 @@ pub(super) fn find(cluster: &Cluster<'_>) -> Vec<Problem> {
     advice.extend(cluster.status.storage.maintenance_advice());
     advice.extend(replicas::few_servers(cluster));
     advice.extend(expiring_certificates(&cluster.status.servers));
+    advice.extend(feeds::advice(&cluster.status.feeds));
     advice
 }
 

@@ -95,6 +95,10 @@ pub enum ProblemKind {
     JournalInMemory,
     /// Advice: shards have lost their other members, and acknowledge writes on one disk.
     OneCopy,
+    /// Advice: feeds have dropped changes that were not consumed.
+    FeedGap,
+    /// Advice: feeds have used half of their limit of age or bytes.
+    FeedLag,
 }
 
 impl ProblemKind {

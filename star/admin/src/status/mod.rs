@@ -2,6 +2,7 @@
 
 pub mod buckets;
 pub mod damage;
+pub mod feeds;
 pub mod gateways;
 pub mod key_index;
 pub mod memory;
@@ -20,7 +21,7 @@ use star_client::{Options, StarClient};
 use star_control::{ClusterState, ServerRecord};
 use star_core::{
     ErrorCode, ServerId, StarId, View, machine,
-    message::{ObjectRequest, RequestBody, Response, ResponseBody},
+    message::{FeedStatus, ObjectRequest, RequestBody, Response, ResponseBody},
     network::{Cause, ClientOptions, NetworkError, TcpClient, is_name},
     security::Credentials,
     status::{PlaneStatus, Readiness, ServerStatus},
@@ -49,6 +50,9 @@ pub struct ClusterStatus {
     /// The result of [`test_writes`], if the caller has sent them.
     #[serde(skip)]
     pub failed_test_writes: BTreeMap<String, String>,
+    /// The result of [`feeds::gather`], if the caller has listed them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub feeds: Vec<FeedStatus>,
     /// `star` with the flags that lead to this cluster, if the caller knows them.
     #[serde(skip)]
     pub program: Option<String>,

@@ -15,7 +15,7 @@ use star::Transport;
 use star_admin::{
     backups::Backups,
     health::{Assessment, Level, ProblemKind, judge},
-    status::{LOADING, damage, test_writes},
+    status::{LOADING, damage, feeds, test_writes},
 };
 use star_core::{
     Clock,
@@ -122,11 +122,13 @@ fn attempt(
     // Those that were asked for by address are shown in any case.
     let strangers = if global.connect.is_empty() { cluster.take_out_strangers() } else { Vec::new() };
     let options = connection::without_frame_limit(connection::options(config, args.timeout, Transport::Tcp));
-    let (failed_test_writes, buckets, backups) = runtime.block_on(futures_util::future::join3(
+    let (failed_test_writes, buckets, backups, known_feeds) = runtime.block_on(futures_util::future::join4(
         test_writes(&cluster, args.timeout, &credentials),
         Buckets::gather(&cluster, options.clone(), args.timeout),
-        Backups::gather(&cluster, options, args.timeout),
+        Backups::gather(&cluster, options.clone(), args.timeout),
+        feeds::gather(&cluster, options, args.timeout),
     ));
+    cluster.feeds = known_feeds;
     cluster.failed_test_writes = failed_test_writes;
     let health = judge(&cluster);
     if may_retry && health.level != Level::Ok {
@@ -145,6 +147,7 @@ fn attempt(
         }
         lines.extend(lines_or_reason("the last backup is", backups.map(|backups| backups.lines())));
         lines.extend(lines_or_reason("public buckets and quotas are", buckets.map(|all| all.lines(args.details))));
+        lines.extend(feeds::lines(&cluster.feeds));
         if !strangers.is_empty() {
             lines.push(format!("in the configuration, but not in this cluster: {}", strangers.join(" ")));
         }

@@ -57,6 +57,7 @@ def test_s3_is_counted_and_every_name_is_documented(star: Deployment, tmp_path: 
     ready = star.launch("s3", "--single", "--data=data", "--listen=127.0.0.1:0", *settings)
     s3 = boto3.Session(ready["access_key"], ready["secret_key"]).client("s3", endpoint_url=ready["endpoint"])
     star.run("s3", "quota", "star", "--bytes=1GiB", "--objects=10", "--config", ready["config"])
+    star.run("feed", "create", "orders", "shop/", "--config", ready["config"])
     s3.put_object(Bucket="star", Key="k", Body=bytes(20_000_000))
     s3.get_object(Bucket="star", Key="k")["Body"].read()
     with pytest.raises(s3.exceptions.NoSuchKey):
@@ -65,6 +66,7 @@ def test_s3_is_counted_and_every_name_is_documented(star: Deployment, tmp_path: 
     assert metric(addr, "star_s3_request_errors_total", op="GetObject", code="NoSuchKey") == 1
     assert metric(addr, "star_s3_received_bytes_total") == metric(addr, "star_s3_sent_bytes_total") == 20_000_000
 
+    eventually(lambda: "star_feed_gap" in request(addr, "/metrics")[1])
     # These need an error, several zones, or hours.
     names = checked_names(addr) | {"star_request_errors_total", "star_cluster_zone_may_fail", "star_scrub_age_seconds"}
     pattern = re.compile(r"\b((?:star|process)_\w+?)(?:_bucket)?\b")
