@@ -4,7 +4,7 @@ use std::{net::IpAddr, rc::Rc, sync::Arc};
 
 use bytes::Bytes;
 use hyper::body::Body;
-use star_client::Options;
+use star_client::{Options, StarClient};
 
 pub use crate::body::RequestBody;
 use crate::{
@@ -40,6 +40,11 @@ impl Service {
     #[must_use]
     pub fn for_client(self, address: IpAddr) -> Self {
         Self { client_ip: Some(address.to_canonical()), ..self }
+    }
+
+    /// Returns its client, which has all rights.
+    pub fn client(&self) -> &StarClient {
+        &self.worker.store.cluster.client
     }
 
     /// Describes all buckets, whatever a caller may see.

@@ -5,10 +5,10 @@ use std::{collections::BTreeSet, convert::Infallible, time::Duration};
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use http_body_util::BodyExt;
-use hyper::Method;
+use hyper::{Method, StatusCode};
 use serde_json::{Value, json};
 use star_core::security::Rights;
-use star_s3::{buckets::Summary, rollback::Rollback};
+use star_s3::{buckets::Summary, notify, rollback::Rollback};
 use tokio::time::timeout;
 
 use super::{
@@ -79,6 +79,16 @@ pub(super) async fn folders(session: &Session) -> Result<Value, Error> {
     };
     let names: Vec<_> = summaries.into_iter().map(|summary| summary.name).collect();
     Ok(json!({"buckets": names, "writable": writable, "has_policies": session.has_policies}))
+}
+
+/// Returns the webhooks to which a bucket can send events. It omits their URLs, which only an admin may see.
+pub(super) async fn webhooks(session: &Session, request: &Request) -> Result<Value, Error> {
+    if !session.rights.may_manage(&format!("{}/", request.required("bucket")?)) {
+        return Err(Error::new(StatusCode::FORBIDDEN, "adding a notification needs the right to manage the bucket"));
+    }
+    let targets = Box::pin(notify::targets(session.service.client())).await;
+    let targets = targets.map_err(|error| Error::unavailable(error.message()))?;
+    Ok(targets.iter().map(|target| json!({"name": target.name(), "arn": target.arn()})).collect())
 }
 
 // Scans a bucket for its usage, but only while the browser waits for the result.

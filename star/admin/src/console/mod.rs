@@ -27,7 +27,7 @@ use crate::Cache;
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
 /// The path, type and content of each static file.
-const ASSETS: [(&str, &str, &str); 28] = [
+const ASSETS: [(&str, &str, &str); 29] = [
     ("/", "text/html; charset=utf-8", include_str!("assets/index.html")),
     ("/icon.svg", "image/svg+xml", include_str!("assets/icon.svg")),
     ("/style.css", "text/css; charset=utf-8", include_str!("assets/style.css")),
@@ -45,6 +45,7 @@ const ASSETS: [(&str, &str, &str); 28] = [
     ("/lifecycle-rule.js", SCRIPT, include_str!("assets/lifecycle-rule.js")),
     ("/lifecycle.js", SCRIPT, include_str!("assets/lifecycle.js")),
     ("/main.js", SCRIPT, include_str!("assets/main.js")),
+    ("/notifications.js", SCRIPT, include_str!("assets/notifications.js")),
     ("/object.js", SCRIPT, include_str!("assets/object.js")),
     ("/objects.js", SCRIPT, include_str!("assets/objects.js")),
     ("/overview.js", SCRIPT, include_str!("assets/overview.js")),
@@ -98,6 +99,7 @@ pub(super) async fn route(state: &State, request: &mut Request) -> Result<Respon
         ("POST", "/api/rollback") => {
             buckets::roll_back_page(&Session::open(state, &caller?, request).await?, request).await
         }
+        ("GET", "/api/webhooks") => buckets::webhooks(&Session::open(state, &caller?, request).await?, request).await,
         ("GET", "/api/links") => downloads::link_defaults(state, &caller?, request).await,
         ("POST", "/api/links") => downloads::create_link(state, &caller?, request).await,
         ("GET", "/api/objects") => objects::list(&caller?.connect(state).await?, request).await,

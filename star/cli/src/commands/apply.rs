@@ -67,8 +67,8 @@ pub(crate) struct ApplyArgs {
     /// Like --dry-run, but exit with code 4 if there is a difference
     #[arg(long)]
     check: bool,
-    /// Remove the settings, revoke the keys and delete the empty buckets that the file omits. Denies, public access blocks, default
-    /// retentions and expiries stay, unless the file sets them to false
+    /// Remove the settings and unused webhooks, revoke the keys and delete the empty buckets that the file omits. Denies, public access
+    /// blocks, default retentions and expiries stay, unless the file sets them to false
     #[arg(long)]
     prune: bool,
     /// Prune even if the file has no bucket, or lacks most keys

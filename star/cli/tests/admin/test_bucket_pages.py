@@ -151,3 +151,46 @@ def test_the_lifecycle_form_changes_only_what_the_user_changed(site: Site, page:
     site.s3.put_object(Bucket="star", Key="k", Body=b"v")
     page.goto(f"{site.console}/#object?key=star/k")
     expect(page.locator("#object-page dl")).to_contain_text(re.compile("Expires on Jun 1[45], 2099.*rule all, ü"))
+
+
+def test_notifications_are_listed_added_and_removed(site: Site, page: Page) -> None:
+    def stored() -> list[dict[str, Any]]:
+        expect(dialog).to_have_count(0)
+        return list(site.s3.get_bucket_notification_configuration(Bucket="star").get("QueueConfigurations", []))
+
+    dialog = page.locator("dialog")
+    card = panel(page, "Notifications")
+    site.sign_in(page, "bucket?name=star")
+    click(page, "Add a notification")
+    expect(page.locator("#error")).to_contain_text("star webhook add NAME URL")
+
+    # The bucket has no objects, so nothing is sent.
+    url = f"http://{site.star.reserve()}/hidden-path"
+    for name in ("audit", "thumbs"):
+        site.run("webhook", "add", name, url)
+    first = {"Id": NAME, "QueueArn": "arn:minio:sqs::audit:webhook", "Events": ["s3:ObjectRemoved:Delete"]}
+    site.s3.put_bucket_notification_configuration(
+        Bucket="star", NotificationConfiguration={"QueueConfigurations": [first]}
+    )
+    page.reload()
+    expect(card).to_contain_text(f"audit {NAME}")
+    with page.expect_response(re.compile("/api/webhooks")) as listed:
+        click(page, "Add a notification")
+    assert "hidden-path" not in listed.value.text()
+    dialog.get_by_label("Webhook").select_option(label="thumbs")
+    dialog.get_by_label("Deleted objects").uncheck()
+    dialog.get_by_label("Prefix").fill(NAME)
+    click(page, "Save", "dialog")
+    second = {
+        "QueueArn": "arn:minio:sqs::thumbs:webhook",
+        "Events": ["s3:ObjectCreated:*"],
+        "Filter": {"Key": {"FilterRules": [{"Name": "prefix", "Value": NAME}]}},
+    }
+    assert stored() == [first, second]
+    expect(card.get_by_role("group", name="thumbs")).to_contain_text(NAME)
+    check_layouts(page, "notifications")
+    for name, left in [("audit", [second]), ("thumbs", [])]:
+        card.get_by_role("group", name=name).get_by_role("button", name="Remove").click()
+        click(page, "Remove", "dialog")
+        assert stored() == left
+    expect(card).to_contain_text("No notifications")

@@ -146,6 +146,31 @@ fn read_rule(index: usize, stored: &Element) -> Value {
     rule.into()
 }
 
+fn write_notification(rule: &Value) -> Element {
+    let mut element = write_record(parent("QueueConfiguration", Vec::new()), NOTIFICATION, rule);
+    element.children.push(leaf("Queue", format!("arn:minio:sqs::{}:webhook", text_of(&rule["webhook"]))));
+    for name in ["prefix", "suffix"] {
+        if let Some(text) = rule[name].as_str() {
+            let filter = parent("FilterRule", vec![leaf("Name", name), leaf("Value", text)]);
+            descend(&mut element, &["Filter", "S3Key"]).children.push(filter);
+        }
+    }
+    element
+}
+
+fn read_notification(element: &Element) -> Value {
+    let mut rule = read_record(element, NOTIFICATION);
+    let webhook = element.text_of("Queue").and_then(|arn| arn.split(':').nth(4));
+    rule.insert("webhook".to_owned(), webhook.into());
+    let keys = element.child("Filter").and_then(|filter| filter.child("S3Key"));
+    for filter in keys.into_iter().flat_map(|keys| &keys.children) {
+        if let Some((name, text)) = filter.text_of("Name").zip(filter.text_of("Value").filter(|it| !it.is_empty())) {
+            rule.insert(name.to_owned(), text.into());
+        }
+    }
+    rule.into()
+}
+
 /// Returns the id of a lifecycle rule that has none. The gateway would choose a random one, which differs from the file.
 pub(super) fn default_id(index: usize) -> String {
     format!("rule-{}", index + 1)
@@ -162,6 +187,7 @@ pub(super) fn to_document(field: Field, value: &Value) -> Option<Document> {
             let name = ACLS.into_iter().find(|name| value.as_str() == Some(*name));
             return Some(Document::CannedAcl(name.unwrap_or(acl::PRIVATE)));
         }
+        Field::Notifications => root(items(value).iter().map(write_notification).collect())?,
         _ if value.is_null() => return None,
         Field::Policy => return Some(Document::Policy(value.to_string())),
         Field::Versioning => root(vec![leaf("Status", if value.is_string() { "Suspended" } else { "Enabled" })])?,
@@ -198,6 +224,9 @@ pub(super) fn to_value(field: Field, document: &Document) -> Option<Value> {
         Field::Lifecycle => {
             Some(root.children.iter().enumerate().map(|(index, rule)| read_rule(index, rule)).collect())
         }
+        Field::Notifications => {
+            (!root.children.is_empty()).then(|| root.children.iter().map(read_notification).collect())
+        }
         Field::Ownership => root.child("Rule")?.text_of("ObjectOwnership").map(Value::from),
         Field::Block => Some(read_record(root, BLOCK).into()),
         Field::Acl | Field::Policy => None,
@@ -223,6 +252,7 @@ pub(super) enum Field {
     Tags,
     Cors,
     Lifecycle,
+    Notifications,
     Ownership,
     Acl,
     Block,
@@ -235,7 +265,7 @@ pub(super) type Settings = BTreeMap<Field, Value>;
 pub(super) const SUSPENDED: &str = "suspended";
 
 impl Field {
-    pub(super) const ALL: [Self; 12] = [
+    pub(super) const ALL: [Self; 13] = [
         Self::Region,
         Self::Versioning,
         Self::ObjectLock,
@@ -244,6 +274,7 @@ impl Field {
         Self::Tags,
         Self::Cors,
         Self::Lifecycle,
+        Self::Notifications,
         Self::Ownership,
         Self::Acl,
         Self::Block,
@@ -274,6 +305,7 @@ impl Field {
             Self::Tags => ("tags", Some(Setting::Tags)),
             Self::Cors => ("cors", Some(Setting::Cors)),
             Self::Lifecycle => ("lifecycle", Some(Setting::Lifecycle)),
+            Self::Notifications => ("notifications", Some(Setting::Notification)),
             Self::Ownership => ("ownership", Some(Setting::Ownership)),
             Self::Acl => ("acl", Some(Setting::Acl)),
             Self::Block => ("public_access_block", Some(Setting::PublicAccessBlock)),
@@ -324,6 +356,15 @@ pub(super) const CORS_RULE: &[Column] = &[
     ("headers", Kind::Texts, &["AllowedHeader"]),
     ("expose_headers", Kind::Texts, &["ExposeHeader"]),
     ("max_age_seconds", Kind::Count, &["MaxAgeSeconds"]),
+];
+
+/// The fields without a path have no element of their own.
+pub(super) const NOTIFICATION: &[Column] = &[
+    ("id", Kind::Text, &["Id"]),
+    ("webhook", Kind::Text, &[]),
+    ("events", Kind::Texts, &["Event"]),
+    ("prefix", Kind::Text, &[]),
+    ("suffix", Kind::Text, &[]),
 ];
 
 pub(super) const RETENTION: &[Column] = &[

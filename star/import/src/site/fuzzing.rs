@@ -27,6 +27,7 @@ pub fn file(input: &[u8]) -> bool {
     let Ok(site) = Site::parse(input, &Samples) else { return false };
     let Ok(plan) = Plan::new(&site, &State::default(), false) else { return false };
     let mut state = State { keys: plan.keys.clone(), ..State::default() };
+    state.webhooks.extend(plan.webhooks.iter().map(|(target, _)| (target.name().to_owned(), target.clone())));
     for step in plan.before_keys.iter().chain(&plan.after_keys) {
         let (field, value) = match &step.operation {
             Operation::Create(region) => (super::documents::Field::Region, region),
@@ -62,6 +63,8 @@ pub fn samples() -> Vec<Vec<u8>> {
          \"Action\": \"s3:DeleteObject\", \"Resource\": \"arn:aws:s3:::a/*\"}]}'''\r\n",
         "[keys.k]\npolicy_file = [\"policy\", \"policy\"]\nexpires = 2030-01-31T12:00:00.5+01:00\n\
          old_secret_env = \"SECRET\"\nold_secret_expires = \"2029-01-01\"\n[keys.root]\nadmin = true\n",
+        "[webhooks.w]\nurl = \"https://a.example/in?a=1\"\ntoken_file = \"secret\"\n[buckets.a]\n\
+         notifications = [{ webhook = \"w\", suffix = \".jpg\" }, { id = \"b\", webhook = \"w\", events = \"s3:*\" }]\n",
     ];
     let utf16 = "\u{feff}[buckets.a]\r\n".encode_utf16().flat_map(u16::to_le_bytes).collect();
     texts.into_iter().map(Vec::from).chain([utf16]).collect()

@@ -1,4 +1,4 @@
-//! The file of `star apply`, which describes buckets, their settings and keys.
+//! The file of `star apply`, which describes buckets, their settings, keys and webhooks.
 //!
 //! [`Site::parse`] reads it, and [`State::read`] reads the cluster. Both hold each setting in one normal form, so [`Plan::new`] can
 //! compare them, and [`State::print`] can write a file without a difference.
@@ -13,12 +13,13 @@ mod plan_keys;
 mod policy;
 mod reader;
 mod state;
+mod webhooks;
 
 use std::{collections::BTreeMap, io};
 
 use toml::de::{DeTable, DeValue};
 
-use self::{parse_bucket::WantedBucket, parse_key::WantedKey, reader::Node};
+use self::{parse_bucket::WantedBucket, parse_key::WantedKey, reader::Node, webhooks::WantedWebhook};
 pub use self::{
     plan::{Action, Change, Denies, GeneratedKey, Plan, Run},
     state::State,
@@ -65,6 +66,7 @@ pub trait Inputs {
 pub struct Site {
     buckets: BTreeMap<String, WantedBucket>,
     keys: Vec<WantedKey>,
+    webhooks: BTreeMap<String, WantedWebhook>,
 }
 
 impl Site {
@@ -80,11 +82,14 @@ impl Site {
             FileError::new(reader::line_at(&line_ends, offset), format!("this is not valid TOML: {}", error.message()))
         })?;
         let root = DeValue::Table(table.into_inner());
-        let root = Node::root(&root, &line_ends).table(&["buckets", "keys"])?;
+        let root = Node::root(&root, &line_ends).table(&["buckets", "keys", "webhooks"])?;
         let entries = |name| root.get(name).map_or(Ok(Vec::new()), Node::entries);
-        let mut site = Self { buckets: BTreeMap::new(), keys: Vec::new() };
+        let mut site = Self { buckets: BTreeMap::new(), keys: Vec::new(), webhooks: BTreeMap::new() };
         for node in entries("buckets")? {
             site.buckets.insert(node.name.to_owned(), WantedBucket::parse(node, inputs)?);
+        }
+        for node in entries("webhooks")? {
+            site.webhooks.insert(node.name.to_owned(), WantedWebhook::parse(node, inputs)?);
         }
         let mut names_by_id = BTreeMap::new();
         for node in entries("keys")? {
@@ -109,6 +114,6 @@ impl Site {
 
     /// Returns whether it describes nothing.
     pub fn is_empty(&self) -> bool {
-        self.buckets.is_empty() && self.keys.is_empty()
+        self.buckets.is_empty() && self.keys.is_empty() && self.webhooks.is_empty()
     }
 }

@@ -74,6 +74,7 @@ fn setting(field: Field, node: Node<'_>) -> Result<Value> {
         Field::Tags => tags(node)?,
         Field::Cors => rules(field, node, documents::CORS_RULE)?,
         Field::Lifecycle => rules(field, node, documents::LIFECYCLE_RULE)?,
+        Field::Notifications => rules(field, node, documents::NOTIFICATION)?,
         Field::Ownership => node.choice(&documents::OWNERSHIPS)?.into(),
         Field::Acl => node.choice(&documents::ACLS)?.into(),
         Field::Block if node.value.is_bool() => documents::BLOCK.iter().map(|column| (column.0, true)).collect(),
@@ -100,6 +101,7 @@ fn in_words_of_the_file(field: Field, message: &str) -> String {
         let word = piece.trim_end_matches(|last: char| !last.is_ascii_alphanumeric());
         let name = match word {
             "CORSRule" | "Expiration" | "NoncurrentVersionExpiration" => Some("the rule"),
+            "QueueConfiguration" => Some("rule"),
             _ => columns.iter().find(|(_, _, path)| path.last() == Some(&word)).map(|column| column.0),
         };
         name.map_or_else(|| piece.to_owned(), |name| piece.replacen(word, name, 1))
@@ -154,6 +156,14 @@ fn rules(field: Field, node: Node<'_>, columns: &[Column]) -> Result<Value> {
         let mut rule = record(item, columns)?;
         if field == Field::Lifecycle && rule["id"].as_str().is_none_or(str::is_empty) {
             rule["id"] = documents::default_id(index).into();
+        }
+        if field == Field::Notifications {
+            if rule["webhook"].is_null() {
+                return Err(item.invalid("a rule needs the name of a webhook"));
+            }
+            if rule["events"].is_null() {
+                rule["events"] = json!(["s3:ObjectCreated:*", "s3:ObjectRemoved:*"]);
+            }
         }
         check(field, item, &json!([rule]))?;
         rules.push(rule);

@@ -144,13 +144,7 @@ fn policies(table: &Table<'_>, inputs: &dyn Inputs) -> Result<Vec<String>> {
 
 /// Returns the secret of a file or a variable, and the id too if that holds a key file.
 fn read_secret(source: Node<'_>, inputs: &dyn Inputs) -> Result<(Option<String>, Secret)> {
-    let text = if source.name.ends_with("_env") {
-        // The error omits the name, which may be the secret itself by mistake.
-        let bytes = inputs.variable(source.text()?).ok_or_else(|| source.invalid("that variable is not set"))?;
-        star_core::text::decode(&bytes).map_err(|_| source.invalid("that variable is not UTF-8"))?
-    } else {
-        source.file(inputs)?
-    };
+    let text = source.secret_text(inputs)?;
     Ok(KeyFile::parse(text.as_bytes())
         .map_or_else(|_| (None, Secret::new(text.trim())), |file| (Some(file.id), file.secret)))
 }

@@ -13,13 +13,16 @@ use star_core::{
     planted::is_planted,
     security::{DenyRule, KeyRecord},
 };
-use star_s3::embedded::Service;
+use star_s3::{
+    embedded::Service,
+    notify::{self, Target},
+};
 
 use super::{
     FileError, Site, State,
     documents::{self, Field, Settings},
     plan_bucket::{self, denies_key},
-    plan_keys, policy, state,
+    plan_keys, policy, state, webhooks,
 };
 use crate::settings::{self, Document, Refusal};
 
@@ -88,6 +91,10 @@ pub struct Plan {
     pub denies: Vec<Denies>,
     /// The position of the change that passes the existing denies on to the servers, if they lack them.
     pub denies_change: Option<usize>,
+    /// The webhooks to write first, each with the positions of its changes.
+    pub(super) webhooks: Vec<(Target, Range<usize>)>,
+    /// The names of the webhooks to remove last, each with the position of its change.
+    pub(super) removed_webhooks: Vec<(String, usize)>,
     pub(super) before_keys: Vec<Step>,
     pub(super) after_keys: Vec<Step>,
 }
@@ -104,6 +111,8 @@ impl Plan {
                 Change::of_setting("cluster", "", "the servers' copy of the denies", &Value::Null, &Value::Null);
             plan.denies_change = Some(plan.add(change));
         }
+        webhooks::check_names(site, state, prunes)?;
+        webhooks::plan_changes(&mut plan, site, state);
         let mut buckets = state.buckets.clone();
         for (name, wanted) in &site.buckets {
             let context = plan_bucket::Context { name, wanted, prunes, changes_keys: !key_changes.is_empty() };
@@ -120,6 +129,7 @@ impl Plan {
             if site.buckets.is_empty() {
                 plan.objection.get_or_insert_with(|| "it has no bucket".to_owned());
             }
+            buckets.remove(name);
             let completes = vec![plan.add(Change::new(Action::Remove, "bucket", name))];
             plan.after_keys.push(Step {
                 bucket: name.clone(),
@@ -127,6 +137,9 @@ impl Plan {
                 completes,
                 may_be_denied: false,
             });
+        }
+        if prunes {
+            webhooks::plan_removals(&mut plan, site, state, &buckets);
         }
         Ok(plan)
     }
@@ -187,9 +200,9 @@ pub enum Action {
 pub struct Change {
     /// What happens.
     pub action: Action,
-    /// `bucket`, `key` or `cluster`.
+    /// `bucket`, `key`, `webhook` or `cluster`.
     pub kind: &'static str,
-    /// The name of the bucket or the key.
+    /// The name of the bucket, the key or the webhook.
     pub name: String,
     /// The setting; `None` for the bucket or the key itself.
     pub setting: Option<String>,
@@ -252,7 +265,9 @@ impl Change {
     fn parts(&self, value: &Value) -> Option<Vec<Part>> {
         Some(match self.setting.as_deref()? {
             "policy" => policy::statements(value).into_iter().map(|it| Part::new(it, it.to_string())).collect(),
-            "cors" | "lifecycle" => documents::items(value).iter().map(|it| Part::new(it, state::inline(it))).collect(),
+            "cors" | "lifecycle" | "notifications" => {
+                documents::items(value).iter().map(|it| Part::new(it, state::inline(it))).collect()
+            }
             _ => return None,
         })
     }
@@ -302,9 +317,14 @@ impl<'a> Run<'a> {
         Self { plan, done: BTreeSet::new(), refused: Vec::new() }
     }
 
-    /// Creates and configures the buckets. `service` must know the plan's keys, so that a Deny can name a key before it exists.
+    /// Writes the webhooks and the buckets. `service` must know the plan's keys, so that a Deny can name a key before it exists.
     pub async fn before_keys(&mut self, service: &Service) -> Result<(), String> {
         let plan = self.plan;
+        for (target, changes) in &plan.webhooks {
+            let written = Box::pin(notify::set_target(service.client(), target)).await;
+            written.map_err(|error| format!("cannot set the webhook {}: {}", target.name(), error.message()))?;
+            self.done.extend(changes.clone());
+        }
         for step in &plan.before_keys {
             match self.execute(service, step).await {
                 Err(refusal) if step.may_be_denied && refusal.status.is_client_error() => self.refused.push(step),
@@ -314,11 +334,16 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
-    /// Lifts denies, and deletes buckets.
+    /// Lifts denies, and deletes buckets and webhooks.
     pub async fn after_keys(&mut self, service: &Service) -> Result<(), String> {
         let plan = self.plan;
         for step in plan.after_keys.iter().chain(std::mem::take(&mut self.refused)) {
             self.execute(service, step).await.map_err(|refusal| describe(step, &refusal))?;
+        }
+        for (name, change) in &plan.removed_webhooks {
+            let removed = Box::pin(notify::remove_target(service.client(), name)).await;
+            removed.map_err(|error| format!("cannot remove the webhook {name}: {}", error.message()))?;
+            self.done.insert(*change);
         }
         Ok(())
     }

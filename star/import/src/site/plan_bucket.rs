@@ -275,6 +275,13 @@ impl Context<'_> {
                 );
             }
             Field::Lifecycle => warnings.extend(new_expiries(old, new)),
+            Field::Notifications => {
+                let loses_rule = documents::items(old).iter().any(|rule| !documents::items(new).contains(rule));
+                warn_if(
+                    loses_rule,
+                    "the events of a removed rule are dropped unless they are delivered within seconds",
+                );
+            }
             Field::Region | Field::Tags | Field::Cors => {}
         }
         let keeps_policy = before.get(&Field::Policy) == after.get(&Field::Policy);

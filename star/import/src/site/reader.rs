@@ -160,6 +160,16 @@ impl<'a> Node<'a> {
         })
     }
 
+    /// Returns the text of the variable or the file that a field such as `secret_env` or `secret_file` names.
+    pub(super) fn secret_text(self, inputs: &dyn Inputs) -> Result<String> {
+        if !self.name.ends_with("_env") {
+            return self.file(inputs);
+        }
+        // The error omits the name, which may be the secret itself by mistake.
+        let bytes = inputs.variable(self.text()?).ok_or_else(|| self.invalid("that variable is not set"))?;
+        star_core::text::decode(&bytes).map_err(|_| self.invalid("that variable is not UTF-8"))
+    }
+
     /// Returns the text of the file that it names. The error omits the path, which may be a secret by mistake.
     pub(super) fn file(self, inputs: &dyn Inputs) -> Result<String> {
         let unreadable =

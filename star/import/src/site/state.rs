@@ -15,6 +15,7 @@ use star_s3::{
     buckets,
     embedded::Service,
     import::Element,
+    notify::{self, Target},
 };
 
 use super::{
@@ -33,6 +34,7 @@ const HEADER: &str = "# The buckets and keys of a Star cluster, for `star apply`
 pub struct State {
     pub(super) buckets: BTreeMap<String, Settings>,
     pub(super) keys: Vec<KeyRecord>,
+    pub(super) webhooks: BTreeMap<String, Target>,
     pub(super) revoked: RevokedSecrets,
     /// The buckets that [`Self::find_empty`] has found.
     pub(super) empty: BTreeSet<String>,
@@ -41,11 +43,13 @@ pub struct State {
 }
 
 impl State {
-    /// Reads the buckets. The client needs admin rights. `keyring` is `None` without the key folder.
+    /// Reads the buckets and webhooks. The client needs admin rights. `keyring` is `None` without the key folder.
     pub async fn read(client: &StarClient, keyring: Option<&Keyring>) -> Result<Self, S3Error> {
         let stored = Box::pin(bucket_settings::read_all(client)).await?;
         let buckets = stored.iter().map(|bucket| (bucket.name.clone(), settings(bucket))).collect();
-        let mut state = Self { buckets, ..Self::default() };
+        let targets = Box::pin(notify::targets(client)).await?;
+        let webhooks = targets.into_iter().map(|target| (target.name().to_owned(), target)).collect();
+        let mut state = Self { buckets, webhooks, ..Self::default() };
         if let Some(Keyring { keys, deny_rules, revoked, .. }) = keyring {
             state.keys.clone_from(keys);
             state.revoked.clone_from(revoked);
@@ -64,7 +68,7 @@ impl State {
         Ok(())
     }
 
-    /// Returns the buckets and keys as JSON, with the fields of the file. Policies are objects, and secrets are omitted.
+    /// Returns the buckets, keys and any webhooks as JSON, with the fields of the file. Policies are objects, and secrets are omitted.
     pub fn to_json(&self) -> Value {
         let buckets = self.buckets.iter().map(|(name, settings)| {
             (name.clone(), settings.iter().map(|(field, value)| (field.name(), value.clone())).collect::<Value>())
@@ -72,7 +76,10 @@ impl State {
         let mut keys: Vec<_> = self.keys.iter().filter(|key| key.name != SINGLE_KEY).collect();
         keys.sort_by(|one, other| one.name.cmp(&other.name));
         let keys = keys.into_iter().map(|key| (key.name.clone(), plan_keys::describe(key)));
-        [("buckets", buckets.collect::<Value>()), ("keys", keys.collect())].into_iter().collect()
+        let webhooks =
+            self.webhooks.iter().map(|(name, target)| (name.clone(), json!({"url": target.url().to_string()})));
+        let webhooks = (!self.webhooks.is_empty()).then(|| ("webhooks", webhooks.collect()));
+        [("buckets", buckets.collect::<Value>()), ("keys", keys.collect())].into_iter().chain(webhooks).collect()
     }
 
     /// Returns a file that has no difference to this state, without a final line break.
@@ -83,6 +90,9 @@ impl State {
             for (name, table) in fields(tables) {
                 lines.push(format!("\n[{kind}.{}]", key(name)));
                 lines.extend(fields(table).map(|(name, value)| format!("{name} = {}", setting(name, value))));
+                if kind == "webhooks" && self.webhooks[name].has_token() {
+                    lines.push("# It has a token. On another cluster, add token_file or token_env.".to_owned());
+                }
             }
         }
         lines.join("\n")
@@ -134,7 +144,7 @@ pub(super) fn setting(name: &str, value: &Value) -> String {
     match (name, value) {
         ("policy", Value::Array(_)) => list(policy),
         ("policy", _) => policy(value),
-        ("cors" | "lifecycle", _) => list(inline),
+        ("cors" | "lifecycle" | "notifications", _) => list(inline),
         _ => inline(value),
     }
 }

@@ -4,11 +4,12 @@ use bytes::Bytes;
 use star_client::StarClient;
 use star_core::security::DenyRule;
 
-use super::{acl, buckets, cors, elements, lifecycle, lock, policy, public_access, tagging};
+use super::{acl, buckets, cors, elements, lifecycle, lock, notification, policy, public_access, tagging};
 use crate::{
     error::{Result, S3Error},
     http::{Response, xml::Element},
     lifecycle::rules,
+    notify,
     policy::{Policy, Subject},
     store::{Bucket, Quota, Store},
 };
@@ -28,10 +29,11 @@ pub struct Stored {
 
 impl Stored {
     fn new(bucket: &Bucket) -> Self {
-        let responses: [(_, Result<Response>); 9] = [
+        let responses: [(_, Result<Response>); 10] = [
             ("acl", Ok(acl::describe(bucket, bucket.access.acl))),
             ("cors", cors::get(bucket)),
             ("lifecycle", lifecycle::get(bucket)),
+            ("notification", Ok(notification::get(bucket))),
             ("object-lock", lock::configuration(bucket)),
             ("ownershipControls", public_access::ownership(bucket)),
             ("policy", policy::get(bucket)),
@@ -54,7 +56,7 @@ pub async fn read_all(client: &StarClient) -> Result<Vec<Stored>, S3Error> {
     Ok(Store::new(client.clone()).buckets().all().await?.iter().map(|bucket| Stored::new(bucket)).collect())
 }
 
-/// Fails if no bucket accepts these lifecycle rules, CORS rules or tags. It accepts any other document.
+/// Fails if no bucket accepts these lifecycle rules, CORS rules, notifications or tags. It accepts any other document.
 pub fn check_document(root: &Element) -> Result<(), S3Error> {
     match &*root.name {
         "LifecycleConfiguration" => {
@@ -62,6 +64,7 @@ pub fn check_document(root: &Element) -> Result<(), S3Error> {
             rules::parse(root).map(drop)
         }
         "CORSConfiguration" => elements::check("PutBucketCors", root).and_then(|()| cors::validate(root)),
+        "NotificationConfiguration" => notify::rules::parse(root).map(drop),
         "Tagging" => {
             elements::check("PutBucketTagging", root)?;
             tagging::from_xml(root, tagging::ON_BUCKET_MAX).map(drop)

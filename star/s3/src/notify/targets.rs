@@ -87,6 +87,12 @@ impl Target {
         self.token.is_some()
     }
 
+    /// Returns this target with the token of another, or without one if that has none.
+    #[must_use]
+    pub fn with_token_of(&self, other: &Self) -> Self {
+        Self { token: other.token.clone(), ..self.clone() }
+    }
+
     /// Returns the text by which a bucket's configuration names it.
     pub fn arn(&self) -> String {
         format!("arn:minio:sqs::{}:webhook", self.name)

@@ -5,6 +5,7 @@ import { removeBucket, setVersioning } from "./buckets.js";
 import { byId, clearPage, dialog, html, update } from "./dom.js";
 import { checkbox, columns, field, note, panel, select, tagsForm } from "./forms.js";
 import { lifecycleForm } from "./lifecycle.js";
+import { notificationsForm } from "./notifications.js";
 import { folderLink } from "./places.js";
 import * as s3 from "./s3.js";
 import { usageOf } from "./usage.js";
@@ -106,12 +107,15 @@ export async function show(query) {
   const cors = panel("CORS", () => corsForm(bucket));
   /** @type {ReturnType<typeof panel>} */
   const lifecycle = panel("Lifecycle", () => lifecycleForm(bucket, () => lifecycle.reload()));
+  /** @type {ReturnType<typeof panel>} */
+  const notifications = panel("Notifications", () => notificationsForm(bucket, () => notifications.reload()));
   const data = [
     panel("Usage and quota", () => quotaForm(bucket)),
     panel("Versioning", () => versioningForm(bucket)),
     panel("Object lock", () => lockForm(bucket)),
     panel("Tags", () => tagsForm({ bucket })),
     lifecycle,
+    notifications,
   ];
   const remove = async () => (await removeBucket(bucket)) && location.assign("#buckets");
   const heading = html(
