@@ -83,6 +83,25 @@ KEY_FILTER = under(f"{QUEUES}.Filter.Key.FilterRules", {"Name": "prefix", "Value
 BLOCKS = ["BlockPublicAcls", "IgnorePublicAcls", "BlockPublicPolicy", "RestrictPublicBuckets"]
 SETTINGS = ["Cors", "Encryption", "Lifecycle", "OwnershipControls", "Policy", "Tagging"]
 
+#: The reads of configurations that Star lacks, with Amazon's error or response for a bucket that has none.
+ABSENT: dict[str, object] = {
+    "GetBucketAbac": {"AbacStatus": {"Status": "Disabled"}},
+    "GetBucketAccelerateConfiguration": {},
+    "GetBucketLogging": {},
+    "GetBucketMetadataConfiguration": "MetadataConfigurationNotFound",
+    "GetBucketReplication": "ReplicationConfigurationNotFoundError",
+    "GetBucketRequestPayment": {"Payer": "BucketOwner"},
+    "GetBucketWebsite": "NoSuchWebsiteConfiguration",
+    **{
+        operation: result
+        for kind in ("Analytics", "IntelligentTiering", "Inventory", "Metrics")
+        for operation, result in [
+            (f"GetBucket{kind}Configuration", "NoSuchConfiguration"),
+            (f"ListBucket{kind}Configurations", {"IsTruncated": False}),
+        ]
+    },
+}
+
 #: The supported operations, and valid arguments beside `Bucket`.
 CALLS: dict[str, Arguments] = {
     **{f"{verb}Bucket{setting}": {} for verb in ("Get", "Delete") for setting in SETTINGS},

@@ -20,6 +20,7 @@ from checks import checksum, outcome, refused
 from forms import BOUNDARY, form, signed_fields
 from gateway import ADMIN, S3, Gateway, single, unique_name
 from input_cases import (
+    ABSENT,
     APPLIED,
     BUCKET,
     CALLS,
@@ -250,10 +251,19 @@ def test_each_other_input_is_refused_by_name_or_harmless(client: S3, operation: 
     assert errors[0].get("Code") == errors[1].get("Code"), errors
 
 
+@pytest.mark.parametrize("operation", sorted(ABSENT))
+def test_a_configuration_that_star_lacks_reads_as_none(client: S3, operation: str) -> None:
+    scene = Scene(client)
+    arguments = {"Id": "a", "ContinuationToken": "a"}
+    response = scene.call(operation, arguments)
+    assert scene.result(response) == ABSENT[operation]
+    assert scene.result(scene.call(operation, {**arguments, "Bucket": "absent"})) == "NoSuchBucket"
+
+
 def test_each_other_operation_is_refused(gateway: Gateway, signer: Signer, bucket: Bucket) -> None:
     bucket.put("k")
     # Only the host tells these two from ListBuckets and a form.
-    for name in set(MODEL.operation_names) - {*CALLS, "ListDirectoryBuckets", "WriteGetObjectResponse"}:
+    for name in set(MODEL.operation_names) - {*CALLS, *ABSENT, "ListDirectoryBuckets", "WriteGetObjectResponse"}:
         operation = MODEL.operation_model(name)
         target = operation.http["requestUri"].replace("{Bucket}", bucket.name).replace("{Key+}", "k")
         for member in (operation.input_shape.members[name] for name in operation.input_shape.required_members):

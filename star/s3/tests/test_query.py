@@ -74,8 +74,10 @@ def test_an_added_parameter_breaks_a_signature_of_version_4(gateway: Gateway, si
 def test_a_listing_ignores_only_parameters_with_a_value(gateway: Gateway, signer: Signer, bucket: Bucket) -> None:
     for query in ("v=1", "w=1&w=2", "%FC=%E9"):
         assert b"ListBucketResult" in send(gateway, signer.request("GET", f"/{bucket.name}?{query}")).body, query
-    for query in ("website", "website=", "future", "w=1&w", "events=a", "events=a&events=b", "prefix=a&prefix=b"):
+    for query in ("future", "future=", "w=1&w", "website&acl", "website&logging", "prefix=a&prefix=b"):
         assert send(gateway, signer.request("GET", f"/{bucket.name}?{query}")).status == 501, query
+    for query, status in [("website", 404), ("website=", 404), ("events=a", 400), ("events=a&events=b", 400)]:
+        assert send(gateway, signer.request("GET", f"/{bucket.name}?{query}")).status == status, query
 
 
 def test_a_write_refuses_unknown_parameters(gateway: Gateway, signer: Signer, bucket: Bucket, path: str) -> None:

@@ -10,6 +10,7 @@ from buckets import Bucket
 from checks import outcome, refused
 from forms import form, signed_fields
 from gateway import S3, Gateway, unique_name
+from policies import set_policy, statement
 from raw_http import Response, fetch, send
 from signer import Signer
 
@@ -44,6 +45,30 @@ def test_bucket_features(gateway: Gateway, signer: Signer, bucket: Bucket, name:
     bucket.delete_bucket()
     send(gateway, signer.request("PUT", f"/{bucket.name}?{name}"))
     assert outcome(bucket.keys) == "NoSuchBucket"
+
+
+@pytest.mark.parametrize(
+    ("name", "action", "status"),
+    [
+        ("abac", "GetBucketAbac", 200),
+        ("accelerate", "GetAccelerateConfiguration", 200),
+        ("analytics", "GetAnalyticsConfiguration", 200),
+        ("intelligent-tiering", "GetIntelligentTieringConfiguration", 200),
+        ("inventory&id=a", "GetInventoryConfiguration", 404),
+        ("logging", "GetBucketLogging", 200),
+        ("metadataConfiguration", "GetBucketMetadataTableConfiguration", 404),
+        ("metrics", "GetMetricsConfiguration", 200),
+        ("replication", "GetReplicationConfiguration", 404),
+        ("requestPayment", "GetBucketRequestPayment", 200),
+        ("website", "GetBucketWebsite", 404),
+    ],
+)
+def test_reading_a_missing_feature_needs_its_action(
+    gateway: Gateway, bucket: Bucket, name: str, action: str, status: int
+) -> None:
+    for allowed, expected in [("ListBucket", 403), (action, status)]:
+        set_policy(bucket, statement("Allow", allowed, bucket.name))
+        assert fetch(gateway, f"/{bucket.name}?{name}").status == expected
 
 
 @pytest.mark.parametrize(

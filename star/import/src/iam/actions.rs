@@ -91,6 +91,7 @@ pub(super) const ACTIONS: &[Action] = &[
     bucket("ListBucketMultipartUploads"),
     // `Translator::actions` adds this for a statement that names only the listing of versions.
     bucket(LIST_VERSIONS).checks(&[LIST]),
+    bucket("ListenBucketNotification"),
     bucket("PutBucketAcl").checks(&["PutBucketPolicy"]),
     bucket("PutBucketCORS").checks(&["PutBucketCors"]).denied_by("DeleteBucketCors"),
     bucket("PutBucketNotification"),

@@ -262,12 +262,26 @@ impl Call {
         if action != Action::GetObject {
             return false;
         }
+        let listing = self.listing_of(name);
+        let attempt = Attempt::new(self.key_id(), Action::ListBucket, &bucket.name, &listing);
+        self.grants(bucket, attempt) && self.check_limits_of(Some(bucket), attempt).is_ok()
+    }
+
+    /// Returns whether the caller may read an object whatever its tags are, and no policy denies listing it.
+    pub(super) fn may_see_change(&self, bucket: &Bucket, name: &Name) -> bool {
+        let listing = self.listing_of(name);
+        let attempt = Attempt::new(self.key_id(), Action::ListBucket, &bucket.name, &listing);
+        self.authorize(Some(bucket), Action::GetObject, name.as_str()).is_ok()
+            && self.check_not_denied(Some(bucket), attempt).is_ok()
+    }
+
+    /// Returns the request with an object's key as its prefix.
+    fn listing_of(&self, name: &Name) -> Request {
         let mut listing = self.request.clone();
         listing.query.retain(|(parameter, _)| parameter != "prefix");
         listing.query.push(("prefix".to_owned(), name.key().to_owned()));
         listing.query.sort();
-        let attempt = Attempt::new(self.key_id(), Action::ListBucket, &bucket.name, &listing);
-        self.grants(bucket, attempt) && self.check_limits_of(Some(bucket), attempt).is_ok()
+        listing
     }
 
     pub(super) fn refusal(&self, action: Action, resource: &str) -> S3Error {

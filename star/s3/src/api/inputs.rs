@@ -145,7 +145,9 @@ fn parameters(operation: &str) -> &'static [Names] {
         "ListObjectsV2" => &[LISTING, OBJECTS, &["start-after"]],
         "ListObjectVersions" => &[LISTING, &["key-marker", "max-keys", "version-id-marker"]],
         "ListMultipartUploads" => &[LISTING, &["key-marker", "max-uploads", "upload-id-marker"]],
+        "ListenBucketNotification" => &[&["prefix"]],
         "ListParts" => &[&["max-parts", "part-number-marker"]],
+        _ if operation.ends_with("Configurations") => &[&["continuation-token"]],
         "DeleteObject"
         | "DeleteObjectTagging"
         | "GetObjectAcl"

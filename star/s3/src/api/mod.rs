@@ -1,5 +1,6 @@
 //! S3's operations. [`respond`] authenticates a request, `routes` and `call` authorize it, and one module for each subject carries it out.
 
+pub(crate) mod absent;
 mod acl;
 pub mod bucket_settings;
 mod buckets;
@@ -14,6 +15,7 @@ pub(crate) mod health;
 mod inputs;
 mod lifecycle;
 mod list;
+pub(crate) mod listen;
 mod lock;
 mod multipart;
 mod notification;
@@ -178,8 +180,14 @@ async fn authenticate_and_route(
 /// Returns the most entries that a listing of objects, versions, uploads or parts may have. `None` for any other request.
 fn listed_entries(request: &Request) -> Option<u64> {
     let is_of_bucket = request.key.is_empty() && !request.bucket.is_empty();
-    let is_listing = request.method == Method::GET
-        && (request.parameter("uploadId").is_some() || is_of_bucket && operation::name(request).starts_with("List"));
+    let lists_keys = || {
+        matches!(
+            operation::name(request),
+            "ListMultipartUploads" | "ListObjectVersions" | "ListObjects" | "ListObjectsV2"
+        )
+    };
+    let is_listing =
+        request.method == Method::GET && (request.parameter("uploadId").is_some() || is_of_bucket && lists_keys());
     let limit = || {
         ["max-keys", "max-uploads", "max-parts"]
             .into_iter()

@@ -1,6 +1,6 @@
 //! The names of operations, for the logs and the metrics.
 
-use super::{SUBRESOURCES, copy};
+use super::{SUBRESOURCES, absent::Configuration, copy};
 use crate::{
     http::{Request, query},
     server::metrics::OTHER,
@@ -11,6 +11,9 @@ pub(crate) fn name(request: &Request) -> &'static str {
     let method = request.method.as_str();
     if method == "OPTIONS" {
         return "Preflight";
+    }
+    if let Some(configuration) = Configuration::read_by(request) {
+        return configuration.operation(request);
     }
     // Otherwise `DELETE /BUCKET?website` would be a `DeleteBucket`. STS has parameters of its own.
     if request.is_for_sts() || request.query.iter().any(|(name, _)| !query::is_supported(name)) {
@@ -42,6 +45,7 @@ fn on_bucket(request: &Request, method: &str, subresource: &str) -> &'static str
         ("GET", "encryption") => "GetBucketEncryption",
         ("PUT", "encryption") => "PutBucketEncryption",
         ("DELETE", "encryption") => "DeleteBucketEncryption",
+        ("GET", "events") => "ListenBucketNotification",
         ("GET", "lifecycle") => "GetBucketLifecycleConfiguration",
         ("PUT", "lifecycle") => "PutBucketLifecycleConfiguration",
         ("DELETE", "lifecycle") => "DeleteBucketLifecycle",

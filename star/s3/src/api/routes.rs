@@ -5,8 +5,8 @@ use std::rc::Rc;
 use futures_util::{FutureExt, future::LocalBoxFuture};
 
 use super::{
-    Call, acl, buckets, copy, cors, delete, get, inputs, lifecycle, list, lock, multipart, notification, policy,
-    public_access, put, quota, tagging,
+    Call, absent, acl, buckets, copy, cors, delete, get, inputs, lifecycle, list, listen, lock, multipart,
+    notification, policy, public_access, put, quota, tagging,
 };
 use crate::{
     body::Source,
@@ -17,12 +17,13 @@ use crate::{
 };
 
 /// The query parameters that select an operation.
-pub(crate) const SUBRESOURCES: [&str; 22] = [
+pub(crate) const SUBRESOURCES: [&str; 23] = [
     "acl",
     "attributes",
     "cors",
     "delete",
     "encryption",
+    "events",
     "legal-hold",
     "lifecycle",
     "location",
@@ -49,6 +50,9 @@ pub(super) async fn route(call: &Rc<Call>, source: &mut Source) -> Result<Respon
     let request = &call.request;
     inputs::check(request)?;
     acl::check_expected_owner(call)?;
+    if let Some(configuration) = absent::Configuration::read_by(request) {
+        return configuration.respond(call).boxed_local().await;
+    }
     let mut named = SUBRESOURCES.into_iter().filter(|name| request.parameter(name).is_some());
     let operation = (request.method.as_str(), named.next().unwrap_or_default());
     ensure!(named.next().is_none(), InvalidArgument, "the query names more than one operation");
@@ -77,6 +81,7 @@ fn bucket_action(operation: Operation<'_>) -> Option<Action> {
         ("PUT" | "DELETE", "cors") => Action::PutBucketCORS,
         ("GET", "encryption") => Action::GetEncryptionConfiguration,
         ("PUT" | "DELETE", "encryption") => Action::PutEncryptionConfiguration,
+        ("GET", "events") => Action::ListenBucketNotification,
         ("GET", "lifecycle") => Action::GetLifecycleConfiguration,
         ("PUT" | "DELETE", "lifecycle") => Action::PutLifecycleConfiguration,
         ("GET", "location") => Action::GetBucketLocation,
@@ -125,6 +130,7 @@ async fn on_bucket(call: &Call, operation: Operation<'_>, source: &mut Source) -
         ("GET", "") => list::objects(call, bucket).await,
         ("GET", "versions") => list::versions(call, bucket).await,
         ("GET", "uploads") => list::uploads(call, bucket).await,
+        ("GET", "events") => listen::start(call, bucket).boxed_local().await,
         ("POST", "delete") => delete::many(call, &call.read_xml(source).await?).await,
         ("GET", "location") => Ok(buckets::location(call, bucket)),
         ("GET", "versioning") => Ok(buckets::versioning(bucket)),

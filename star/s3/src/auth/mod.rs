@@ -55,6 +55,16 @@ pub(crate) fn authenticate(request: &mut Request, keys: &Keys, now_ms: u64) -> R
     }
 }
 
+/// Returns the key that has signed a request, with its present rights. Fails if its secret is revoked or has expired.
+pub(crate) fn renew(request: &Request, key: &AccessKey, keys: &Keys, now_ms: u64) -> Result<Arc<AccessKey>> {
+    let id = key.session.as_ref().map_or(&key.id, |session| &session.id);
+    let has_secret = |found: &AccessKey| {
+        ensure!(found.secret == key.secret, AccessDenied, "the secret of the key {id} is revoked");
+        Ok(())
+    };
+    keys.verify(keys.signer(id, token(request), now_ms)?, now_ms, has_secret).map(|(key, ())| key)
+}
+
 /// Returns the session token of a temporary key.
 fn token(request: &Request) -> Option<&str> {
     request.header(TOKEN_HEADER).or_else(|| request.parameter("X-Amz-Security-Token"))

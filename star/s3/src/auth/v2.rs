@@ -5,7 +5,7 @@ use ring::hmac;
 
 use super::{AccessKey, Identity, Keys, check_signature, check_skew, token};
 use crate::{
-    api::SUBRESOURCES,
+    api::{SUBRESOURCES, absent},
     error::{Code, Result, ensure},
     http::{
         Request,
@@ -67,6 +67,7 @@ pub(super) fn verify_url(request: &Request, keys: &Keys, now_ms: u64) -> Result<
 /// Returns whether a signature can cover a parameter. It covers all that select an operation, so that a URL allows only one.
 fn may_be_signed(name: &str) -> bool {
     SUBRESOURCES.contains(&name)
+        || absent::is_parameter(name)
         || ["partNumber", "versionId"].contains(&name)
         || name.starts_with("response-")
         || ALWAYS_SIGNED.contains(&name)

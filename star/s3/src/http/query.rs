@@ -57,9 +57,15 @@ pub(super) fn parse(text: &str, method: &Method, is_on_object: bool) -> Result<V
         has_v4_credential: has("X-Amz-Credential"),
         has_upload_id: has("uploadId"),
     };
+    let is_listen = !is_on_object && method == Method::GET && has("events");
     let mut query = Vec::new();
     for (name, value) in pairs {
         let shown = String::from_utf8_lossy(&name);
+        // The listen call reads these from the URL, because it repeats the first.
+        if is_listen && ["events", "ping", "suffix"].contains(&&*shown) {
+            query.push(("events".to_owned(), String::new()));
+            continue;
+        }
         let has_value = !value.is_empty();
         let has_meaning =
             if is_on_object { read.depends_on(&shown, has_value) } else { bucket_read_depends_on(&shown, has_value) };
@@ -79,10 +85,10 @@ pub(super) fn parse(text: &str, method: &Method, is_on_object: bool) -> Result<V
 
 /// Returns whether a parameter has a meaning for a read of a bucket, or of the list of buckets.
 fn bucket_read_depends_on(name: &str, has_value: bool) -> bool {
-    // Amazon keeps adding operations on buckets, and selects each by a parameter without a value. Two of MinIO's have one.
+    // Amazon keeps adding operations on buckets, and selects each by a parameter without a value. This one of MinIO's has one.
     !has_value
         || is_supported(name)
-        || ["events", "replication-metrics"].contains(&name)
+        || name == "replication-metrics"
         || PARAMETERS.iter().any(|known| known.starts_with(char::is_lowercase) && is_spelling_of(name, known))
 }
 

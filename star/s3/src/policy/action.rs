@@ -108,9 +108,14 @@ actions! {
         CreateBucket: Right::Configure,
         DeleteBucket: Right::Configure,
         DeleteBucketPolicy: Right::Manage,
+        GetAccelerateConfiguration: READ,
+        GetAnalyticsConfiguration: READ,
+        GetBucketAbac: READ,
         GetBucketAcl: READ,
         GetBucketCORS: READ,
         GetBucketLocation: Right::Any,
+        GetBucketLogging: READ,
+        GetBucketMetadataTableConfiguration: READ,
         GetBucketNotification: READ,
         GetBucketObjectLockConfiguration: Right::Any,
         GetBucketOwnershipControls: READ,
@@ -118,14 +123,21 @@ actions! {
         GetBucketPolicyStatus: READ,
         GetBucketPublicAccessBlock: READ,
         GetBucketQuota: READ,
+        GetBucketRequestPayment: READ,
         GetBucketTagging: READ,
         GetBucketVersioning: Right::Any,
+        GetBucketWebsite: READ,
         GetEncryptionConfiguration: READ,
+        GetIntelligentTieringConfiguration: READ,
+        GetInventoryConfiguration: READ,
         GetLifecycleConfiguration: READ,
+        GetMetricsConfiguration: READ,
+        GetReplicationConfiguration: READ,
         ListAllMyBuckets: Right::Any,
         ListBucket: Right::List,
         ListBucketMultipartUploads: Right::List,
         ListBucketVersions: Right::List,
+        ListenBucketNotification: Right::List,
         PutBucketAcl: Right::Manage,
         PutBucketCORS: Right::Configure,
         PutBucketNotification: Right::Manage,
@@ -162,7 +174,28 @@ impl Action {
     }
 
     pub(crate) fn is_listing(self) -> bool {
-        self.right() == Right::List
+        self.right() == Right::List && self != Self::ListenBucketNotification
+    }
+
+    /// Returns whether stored policies may name it in statements that were never checked, because it had no operation then.
+    pub(super) fn may_be_unchecked(self) -> bool {
+        matches!(
+            self,
+            Self::GetAccelerateConfiguration
+                | Self::GetAnalyticsConfiguration
+                | Self::GetBucketAbac
+                | Self::GetBucketLogging
+                | Self::GetBucketMetadataTableConfiguration
+                | Self::GetBucketNotification
+                | Self::GetBucketRequestPayment
+                | Self::GetBucketWebsite
+                | Self::GetIntelligentTieringConfiguration
+                | Self::GetInventoryConfiguration
+                | Self::GetMetricsConfiguration
+                | Self::GetReplicationConfiguration
+                | Self::ListenBucketNotification
+                | Self::PutBucketNotification
+        )
     }
 
     pub(crate) fn is_read(self) -> bool {
@@ -220,9 +253,9 @@ impl Action {
 
 /// A set of actions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Actions(u64);
+pub(crate) struct Actions(u128);
 
-const _: () = assert!(Action::ALL.len() <= u64::BITS as usize);
+const _: () = assert!(Action::ALL.len() <= u128::BITS as usize);
 
 impl Actions {
     /// Returns the actions whose names match a pattern such as `s3:Get*`, in any case.
@@ -274,22 +307,19 @@ const LACKING: &str = "
     DeleteAccessPointPolicyForObjectLambda DeleteBucketMetadataTableConfiguration DeleteBucketWebsite DeleteJobTagging
     DeleteMultiRegionAccessPoint DeleteObjectAnnotation DeleteStorageLensConfiguration DeleteStorageLensConfigurationTagging
     DeleteStorageLensGroup DescribeJob DescribeMultiRegionAccessPointOperation DissociateAccessGrantsIdentityCenter
-    ForceDeleteBucket GetAccelerateConfiguration GetAccessGrant GetAccessGrantsInstance GetAccessGrantsInstanceForPrefix
-    GetAccessGrantsInstanceResourcePolicy GetAccessGrantsLocation GetAccessPoint GetAccessPointConfigurationForObjectLambda
-    GetAccessPointForObjectLambda GetAccessPointPolicy GetAccessPointPolicyForObjectLambda GetAccessPointPolicyStatus
-    GetAccessPointPolicyStatusForObjectLambda GetAccountPublicAccessBlock GetAnalyticsConfiguration GetBucketAbac GetBucketLogging
-    GetBucketMetadataTableConfiguration GetBucketQOS GetBucketRequestPayment GetBucketWebsite GetDataAccess
-    GetIntelligentTieringConfiguration GetInventoryConfiguration GetJobTagging GetMetricsConfiguration GetMultiRegionAccessPoint
-    GetMultiRegionAccessPointPolicy GetMultiRegionAccessPointPolicyStatus GetMultiRegionAccessPointRoutes GetObjectAnnotation
-    GetObjectTorrent GetObjectVersionAnnotationForReplication GetObjectVersionForReplication GetObjectVersionTorrent
-    GetReplicationConfiguration GetStorageLensConfiguration GetStorageLensConfigurationTagging GetStorageLensDashboard
-    GetStorageLensGroup InitiateReplication ListAccessGrants ListAccessGrantsInstances ListAccessGrantsLocations ListAccessPoints
-    ListAccessPointsForObjectLambda ListCallerAccessGrants ListJobs ListMultiRegionAccessPoints ListObjectAnnotations
-    ListStorageLensConfigurations ListStorageLensGroups ListTagsForResource ListenBucketNotification ListenNotification
-    ObjectOwnerOverrideToBucketOwner PauseReplication PutAccelerateConfiguration PutAccessGrantsInstanceResourcePolicy
-    PutAccessPointConfigurationForObjectLambda PutAccessPointPolicy PutAccessPointPolicyForObjectLambda
-    PutAccessPointPublicAccessBlock PutAccountPublicAccessBlock PutAnalyticsConfiguration PutBucketAbac PutBucketLogging
-    PutBucketQOS PutBucketRequestPayment PutBucketWebsite PutIntelligentTieringConfiguration
+    ForceDeleteBucket GetAccessGrant GetAccessGrantsInstance GetAccessGrantsInstanceForPrefix GetAccessGrantsInstanceResourcePolicy
+    GetAccessGrantsLocation GetAccessPoint GetAccessPointConfigurationForObjectLambda GetAccessPointForObjectLambda
+    GetAccessPointPolicy GetAccessPointPolicyForObjectLambda GetAccessPointPolicyStatus GetAccessPointPolicyStatusForObjectLambda
+    GetAccountPublicAccessBlock GetBucketQOS GetDataAccess GetJobTagging GetMultiRegionAccessPoint GetMultiRegionAccessPointPolicy
+    GetMultiRegionAccessPointPolicyStatus GetMultiRegionAccessPointRoutes GetObjectAnnotation GetObjectTorrent
+    GetObjectVersionAnnotationForReplication GetObjectVersionForReplication GetObjectVersionTorrent GetStorageLensConfiguration
+    GetStorageLensConfigurationTagging GetStorageLensDashboard GetStorageLensGroup InitiateReplication ListAccessGrants
+    ListAccessGrantsInstances ListAccessGrantsLocations ListAccessPoints ListAccessPointsForObjectLambda ListCallerAccessGrants
+    ListJobs ListMultiRegionAccessPoints ListObjectAnnotations ListStorageLensConfigurations ListStorageLensGroups
+    ListTagsForResource ListenNotification ObjectOwnerOverrideToBucketOwner PauseReplication PutAccelerateConfiguration
+    PutAccessGrantsInstanceResourcePolicy PutAccessPointConfigurationForObjectLambda PutAccessPointPolicy
+    PutAccessPointPolicyForObjectLambda PutAccessPointPublicAccessBlock PutAccountPublicAccessBlock PutAnalyticsConfiguration
+    PutBucketAbac PutBucketLogging PutBucketQOS PutBucketRequestPayment PutBucketWebsite PutIntelligentTieringConfiguration
     PutInventoryConfiguration PutJobTagging PutMetricsConfiguration PutMultiRegionAccessPointPolicy PutObjectAnnotation
     PutObjectFanOut PutReplicationConfiguration PutStorageLensConfiguration PutStorageLensConfigurationTagging ReplicateDelete
     ReplicateObject ReplicateObjectAnnotation ReplicateTags ResetBucketReplicationState RestoreObject

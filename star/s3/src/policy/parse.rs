@@ -116,8 +116,17 @@ fn statement(value: Json, subject: Subject<'_>) -> Result<Statement> {
         let resources = Selection::Only(Vec::new());
         return Ok(Statement { effect, key_ids, actions, resources, conditions: Vec::new() });
     };
-    let resources = self::resources(resources, subject)?;
-    let mut conditions = conditions.map(Condition::parse_all).transpose()?.unwrap_or_default();
+    let parsed = self::resources(resources, subject)
+        .and_then(|resources| Ok((resources, conditions.map(Condition::parse_all).transpose()?.unwrap_or_default())));
+    let (resources, mut conditions) = match parsed {
+        // Such a policy must stay valid. Its statement allows nothing, or denies without limits.
+        Err(_) if actions.iter().all(Action::may_be_unchecked) => {
+            let actions = actions.filter(|_| effect == Effect::Deny);
+            let resources = Selection::Except(Vec::new());
+            return Ok(Statement { effect, key_ids, actions, resources, conditions: Vec::new() });
+        }
+        parsed => parsed?,
+    };
     if subject == Subject::Key {
         conditions.iter_mut().for_each(Condition::compare_literally);
     }
@@ -212,7 +221,7 @@ fn key_id(principal: &str) -> Result<&str> {
 struct Named {
     /// Those on which it can have an effect.
     actions: Actions,
-    /// Whether it also names one on which it cannot.
+    /// Whether it also names one on which it need not have any.
     has_others: bool,
 }
 
@@ -235,7 +244,8 @@ fn actions(field: Either, effect: Effect, subject: Subject<'_>) -> Result<Named>
         if !is_valid {
             return Err(S3Error::unsupported(format_args!("the action {text:?}. Check its spelling")));
         }
-        has_others |= !is_inverted && found.filter(|action| !is_allow || action.is_grantable()).is_empty();
+        let must_apply = |action: Action| (!is_allow || action.is_grantable()) && !action.may_be_unchecked();
+        has_others |= !is_inverted && found.filter(must_apply).is_empty();
         named.extend(found.iter());
     }
     let actions = Actions::all().filter(|action| named.contains(&action) != is_inverted);

@@ -213,8 +213,10 @@ fn numbers_times_and_signatures_are_compared() {
 fn a_statement_about_actions_that_cannot_apply_has_no_effect() {
     for changes in [
         json!({"Action": ["s3:ListAllMyBuckets", "s3:PutBucketPolicy"], "Resource": "arn:aws:s3:::*"}),
-        json!({"Action": ["s3:ListenBucketNotification", "s3:HeadBucket"], "Resource": "arn:aws:s3:::b"}),
-        json!({"Action": ["s3:GetBucketQOS", "s3:GetObject"], "Resource": "arn:aws:s3:::b"}),
+        json!({"Action": ["s3:ListenNotification", "s3:HeadBucket"], "Resource": "arn:aws:s3:::b"}),
+        json!({"Action": ["s3:ListenBucketNotification", "s3:GetBucketWebsite"], "Resource": "arn:aws:s3:::b/*"}),
+        json!({"Action": "s3:GetBucketWebsite", "Resource": "*", "Condition": {"Bool": {"aws:ViaAWSService": true}}}),
+        json!({"Action": ["s3:GetBucketNotification", "s3:GetObject"], "Resource": "arn:aws:s3:::b"}),
         json!({"Effect": "Deny", "Action": "s3:replicate*", "Condition": {"Bool": {"aws:ViaAWSService": true}}}),
     ] {
         let policy = policy(&statement(&changes)).unwrap();
@@ -223,6 +225,14 @@ fn a_statement_about_actions_that_cannot_apply_has_no_effect() {
     }
     let mixed = statement(&json!({"Effect": "Deny", "Action": ["s3:RestoreObject", "s3:GetObject"]}));
     assert!(policy(&mixed).unwrap().denies(Attempt::new(None, Action::GetObject, "b/k", &request("/b/k", &[]))));
+}
+
+#[test]
+fn a_deny_of_listening_with_an_unknown_condition_always_applies() {
+    let condition = json!({"Bool": {"aws:ViaAWSService": true}});
+    let deny = statement(&json!({"Effect": "Deny", "Action": "s3:ListenBucketNotification", "Condition": condition}));
+    let request = request("/b", &[]);
+    assert!(policy(&deny).unwrap().denies(Attempt::new(None, Action::ListenBucketNotification, "b", &request)));
 }
 
 #[test]

@@ -21,7 +21,7 @@ use star_client::{ClientError, Options, Spool, StarClient};
 use star_core::memory::{self, Consumer};
 use tokio::{
     runtime::{Builder, Handle},
-    sync::{mpsc, oneshot, watch},
+    sync::{Semaphore, mpsc, oneshot, watch},
     task::{LocalSet, spawn_local},
     time::{sleep, timeout},
 };
@@ -34,7 +34,13 @@ use self::{
     worker::Accepted,
 };
 use crate::{
-    Keys, Settings, access_log::audit, api::cors, guards, http::xml::Element, http_server::Acceptor, lifecycle, notify,
+    Keys, Settings,
+    access_log::audit,
+    api::{cors, listen::LISTENERS_MAX},
+    guards,
+    http::xml::Element,
+    http_server::Acceptor,
+    lifecycle, notify,
     store::Ledger,
 };
 
@@ -77,6 +83,8 @@ pub(crate) struct Shared {
     pub(crate) buffers: Budget,
     /// For the documents and listings of anonymous callers, so that they cannot keep others waiting.
     pub(crate) anonymous: Budget,
+    /// Has a permit for each listen call that may begin.
+    pub(crate) listeners: Arc<Semaphore>,
     pub(crate) spool: Spool,
     /// The CORS rules of buckets that have none.
     pub(crate) default_cors: Option<Element>,
@@ -98,6 +106,7 @@ impl Shared {
             documents: Budget::new(quarter.max(STREAM_BYTES)),
             buffers: Budget::new(quarter.max(2 * STREAM_BYTES)),
             anonymous: Budget::new((quarter / 2).max(STREAM_BYTES)),
+            listeners: Arc::new(Semaphore::new(LISTENERS_MAX)),
             spool: settings.spool_directory.clone().map_or_else(Spool::default, Spool::new),
             default_cors: cors::default_configuration(&settings.cors_origins),
             ledger: Arc::default(),
@@ -112,7 +121,7 @@ impl Shared {
         self.certificate.as_ref().and_then(Certificate::fault)
     }
 
-    async fn stopping(&self) {
+    pub(crate) async fn stopping(&self) {
         self.is_stopping.subscribe().wait_for(|is_stopping| *is_stopping).await.ok();
     }
 }
