@@ -2,7 +2,8 @@
 
 use star_core::store::MemoryStore;
 use star_protocol::{
-    Bug as StarBug, CatchUpBug, DropBug, DropPolicy, IndexBug, JournalBug, MergeBug, ObjectBug, RecoveryBug, StarNode,
+    Bug as StarBug, CatchUpBug, ChangeBug, DropBug, DropPolicy, IndexBug, JournalBug, MergeBug, ObjectBug, RecoveryBug,
+    StarNode,
 };
 
 use crate::{
@@ -13,6 +14,9 @@ use crate::{
         settings::{ControlBug, DemotionBug, DiskBug, MoveBug, SettingsBug, WitnessBug},
     },
 };
+
+/// The size of a change log with `--changes`: about 100 changes. Three quarters must hold those that occur while a leader archives.
+const CHANGE_LOG_BYTES: usize = 8 << 10;
 
 /// The Star protocol on a store in plain memory.
 pub type Star = StarNode<MemoryStore>;
@@ -62,6 +66,8 @@ pub struct Campaign {
     pub objects: bool,
     /// Whether servers with journals have their keys on disk, and must wait for them.
     pub cold_keys: bool,
+    /// Whether clients follow watches and feeds, and the change logs are small.
+    pub changes: bool,
     /// Whether each seed draws further flags, and whether its servers have journals. See [`Campaign::for_seed`].
     pub mixed: bool,
     /// A mistake put in on purpose.
@@ -121,6 +127,8 @@ pub enum Bug {
     Object(ObjectBug),
     /// In the catch-up.
     CatchUp(CatchUpBug),
+    /// In watches or feeds.
+    Change(ChangeBug),
     /// In disaster recovery.
     Recovery(RecoveryBug),
     /// In dropping a moved star.
@@ -142,7 +150,7 @@ impl Bug {
     pub fn all() -> impl Iterator<Item = Self> {
         let protocol = StarBug::ALL.into_iter().map(Self::Star).chain(JournalBug::ALL.into_iter().map(Self::Journal));
         let protocol = protocol.chain(ObjectBug::ALL.map(Self::Object));
-        let protocol = protocol.chain(MergeBug::ALL.map(Self::Merge));
+        let protocol = protocol.chain(MergeBug::ALL.map(Self::Merge)).chain(ChangeBug::ALL.map(Self::Change));
         let protocol = protocol.chain(DropBug::ALL.map(Self::Drop)).chain(IndexBug::ALL.map(Self::Index));
         let protocol = protocol.chain([Self::Recovery(RecoveryBug::TailKeepsVersions)]);
         let protocol = protocol.chain([Self::CatchUp(CatchUpBug::StoredPrefixNotLogged)]);
@@ -173,6 +181,7 @@ impl Bug {
             Self::Disk(bug) => format!("{bug:?}"),
             Self::Object(bug) => format!("{bug:?}"),
             Self::CatchUp(bug) => format!("{bug:?}"),
+            Self::Change(bug) => format!("{bug:?}"),
             Self::Recovery(bug) => format!("{bug:?}"),
             Self::Drop(bug) => format!("{bug:?}"),
             Self::Move(bug) => format!("{bug:?}"),
@@ -275,7 +284,14 @@ impl Campaign {
         if self.settings {
             settings = settings.with_differing_files(&mut random);
         }
+        if self.changes {
+            settings = settings.with_changes();
+            subject.change_log_bytes = Some(CHANGE_LOG_BYTES);
+            // The log also keeps this many changes, whatever their size.
+            subject.sessions_max = SESSIONS_FEW;
+        }
         match self.bug {
+            Some(Bug::Change(bug)) => subject.change_bug = Some(bug),
             Some(Bug::Settings(bug)) => settings.settings_bug = Some(bug),
             Some(Bug::Witness(bug)) => settings.witness_bug = Some(bug),
             Some(Bug::Move(bug)) => settings.move_bug = Some(bug),
@@ -359,6 +375,7 @@ impl Campaign {
             (self.disaster, " --disaster"),
             (self.objects, " --objects"),
             (self.cold_keys, " --cold-keys"),
+            (self.changes, " --changes"),
             (self.mixed, " --mixed"),
         ];
         let flags = flags.into_iter().filter(|(is_on, _)| *is_on).map(|(_, flag)| flag.to_owned());

@@ -49,6 +49,7 @@ sim: runs the Star protocol in a deterministic simulation, injects faults, and c
   --objects       clients upload objects in chunks, stall and die, and give objects lifetimes; wall clocks are wrong,
                   values are damaged, and stores are small
   --cold-keys     keys are only on disk until a server asks for them
+  --changes       clients follow watches and feeds, and the change logs are small
   --mixed         each seed draws further flags from those above, and may run without journals or damage
   --bug NAME      plant a bug, to check that it is detected
 
@@ -153,6 +154,7 @@ fn options(mut words: impl Iterator<Item = String>) -> Result<Options, String> {
             "--disaster" => options.campaign.disaster = true,
             "--objects" => options.campaign.objects = true,
             "--cold-keys" => options.campaign.cold_keys = true,
+            "--changes" => options.campaign.changes = true,
             "--mixed" => options.campaign.mixed = true,
             "--parallel-moves" => options.campaign.parallel_moves = true,
             "--moves" => options.campaign.moves = true,

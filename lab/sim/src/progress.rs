@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use star_sim::{
     campaign::Campaign,
     fleet::Reached,
-    world::{ObjectCounts, faults::FaultKind},
+    world::{ChangeCounts, ObjectCounts, faults::FaultKind},
 };
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -157,6 +157,9 @@ impl Run {
         );
         for (kind, count) in FaultKind::ALL.iter().zip(total.faults_by_kind) {
             let _ = write!(text, " {kind:?} {count}");
+        }
+        if total.changes != ChangeCounts::default() {
+            let _ = write!(text, "\n{:?}", total.changes);
         }
         if total.objects != ObjectCounts::default() {
             let _ = write!(text, "\n{:?}", total.objects);

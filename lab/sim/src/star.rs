@@ -13,8 +13,8 @@ use star_core::{
     time::Time,
 };
 use star_protocol::{
-    Body, Bug, CatchUpBug, Control, DropBug, DropPolicy, IndexBug, JournalBug, LinkWatch, MergeBug, NodeConfig,
-    ObjectBug, Recovered, RecoveryBug, SnapshotObject, SnapshotPart, StarNode,
+    Body, Bug, CatchUpBug, ChangeBug, Control, DropBug, DropPolicy, IndexBug, JournalBug, LinkWatch, MergeBug,
+    NodeConfig, ObjectBug, Recovered, RecoveryBug, SnapshotObject, SnapshotPart, StarNode,
 };
 
 use xxhash_rust::xxh3::xxh3_64;
@@ -84,6 +84,10 @@ pub struct StarSettings {
     pub objects: Option<ObjectSettings>,
     /// A planted bug of chunks or expiry.
     pub object_bug: Option<ObjectBug>,
+    /// With `--changes`: the size of each shard's change log.
+    pub change_log_bytes: Option<usize>,
+    /// A planted bug of watches or feeds.
+    pub change_bug: Option<ChangeBug>,
     /// A mistake with the journal, put in on purpose.
     pub journal_bug: Option<JournalBug>,
     /// A planted bug of the merge of snapshots.
@@ -119,6 +123,8 @@ impl StarSettings {
             index_bug: None,
             objects: None,
             object_bug: None,
+            change_log_bytes: None,
+            change_bug: None,
             journal_bug: None,
             merge_bug: None,
             bug: None,
@@ -150,6 +156,8 @@ impl StarSettings {
             index_bug: None,
             objects: None,
             object_bug: None,
+            change_log_bytes: None,
+            change_bug: None,
             journal_bug: None,
             merge_bug: None,
             bug: None,
@@ -216,12 +224,14 @@ fn config(settings: &StarSettings, identity: &Identity) -> NodeConfig {
         merge_bug: settings.merge_bug,
         object_bug: settings.object_bug,
         index_bug: settings.index_bug,
+        change_bug: settings.change_bug,
         bug: settings.bug,
         ..NodeConfig::new(identity.id, identity.name.clone(), identity.incarnation, identity.stars)
     };
     if settings.probes_peers {
         config.scrub_period = Duration::from_millis(500);
     }
+    config.change_log_bytes = settings.change_log_bytes.unwrap_or(config.change_log_bytes);
     if let Some(objects) = settings.objects {
         config.value_bytes_max = OBJECT_BYTES_MAX as usize;
         config.hold_ttl = Duration::from_nanos(objects.hold_ttl);

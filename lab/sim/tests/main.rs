@@ -1,5 +1,6 @@
 //! The integration tests of this package, in one program.
 
+mod changes;
 mod checkers;
 mod craq;
 mod disaster;

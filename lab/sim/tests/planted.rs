@@ -2,8 +2,8 @@
 //! cannot find, they do not check. The same seed without the bug must pass, or the finding says nothing.
 
 use star_protocol::{
-    Bug as Star, CatchUpBug as CatchUp, DropBug, IndexBug as Index, JournalBug as Journal, MergeBug as Merge,
-    ObjectBug as Object, RecoveryBug,
+    Bug as Star, CatchUpBug as CatchUp, ChangeBug as Change, DropBug, IndexBug as Index, JournalBug as Journal,
+    MergeBug as Merge, ObjectBug as Object, RecoveryBug,
 };
 use star_sim::{
     campaign::{Bug, Campaign, Mode},
@@ -185,6 +185,17 @@ const WITH_PARALLEL_MOVES: [(Bug, Mode, &str, u64); 4] = [
     (Bug::Move(MoveBug::ReceiverUnbounded), Mode::Links, "a server receives few stars at once", 60),
 ];
 
+/// The bugs of watches and feeds: without journals, with them, and after a disaster.
+const WITH_READERS: [(Bug, Mode, &str, u64); 3] = [
+    (Bug::Change(Change::CopiedChangesOmitted), Mode::Churn, "no silent gap", 30),
+    (Bug::Change(Change::ChangesNotArchived), Mode::Links, "no silent gap", 10),
+    (Bug::Change(Change::LimitLeavesNoGap), Mode::Links, "no silent gap", 10),
+];
+const WITH_SAVED_LOGS: [(Bug, Mode, &str, u64); 1] =
+    [(Bug::Change(Change::LogNotInSnapshot), Mode::Kills, "a feed loses nothing", 10)];
+const WITH_LOST_CHANGES: [(Bug, Mode, &str, u64); 1] =
+    [(Bug::Change(Change::HistoryKeptAfterLoss), Mode::Kills, "a loss begins a new history", 30)];
+
 /// `star_protocol::journal` has a script for each.
 const DROP_SCRIPTS: [DropBug; 5] = [
     DropBug::UnconfirmedMemberIgnored,
@@ -312,6 +323,14 @@ fn each_planted_bug_of_moves_is_found_by_its_check() {
 }
 
 #[test]
+fn each_planted_bug_of_watches_and_feeds_is_found_by_its_check() {
+    let like = Campaign { changes: true, ..Campaign::default() };
+    are_found(&WITH_READERS, like);
+    are_found(&WITH_SAVED_LOGS, Campaign { journals: true, ..like });
+    are_found(&WITH_LOST_CHANGES, Campaign { journals: true, disaster: true, ..like });
+}
+
+#[test]
 fn every_bug_is_stated() {
     let stated: Vec<Bug> = STATED
         .iter()
@@ -329,6 +348,9 @@ fn every_bug_is_stated() {
         .chain(&WITH_MIN_COPIES)
         .chain(&WITH_LOST_DISK)
         .chain(&WITH_PARALLEL_MOVES)
+        .chain(&WITH_READERS)
+        .chain(&WITH_SAVED_LOGS)
+        .chain(&WITH_LOST_CHANGES)
         .map(|(stated, ..)| *stated)
         .chain(HISTORIES)
         .chain([Index::DamagedCopyKept, Index::RequestNumbersReused].map(Bug::Index))

@@ -14,6 +14,11 @@ mod tests;
 mod watched;
 mod watches;
 
+use star_types::{
+    ids::{Seq, StarId, Version},
+    key::Key,
+};
+
 pub use self::log::Excerpt;
 pub(crate) use self::{
     archiver::Archiver,
@@ -36,4 +41,28 @@ pub enum ChangeBug {
     ChangesNotArchived,
     /// A feed drops changes at its limit without a gap.
     LimitLeavesNoGap,
+}
+
+impl ChangeBug {
+    /// All of them.
+    pub const ALL: [Self; 5] = [
+        Self::CopiedChangesOmitted,
+        Self::HistoryKeptAfterLoss,
+        Self::LogNotInSnapshot,
+        Self::ChangesNotArchived,
+        Self::LimitLeavesNoGap,
+    ];
+}
+
+/// A committed write, as the simulator learns of it. It does not come from the change log, so it can judge that log.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Applied {
+    /// Its shard.
+    pub star: StarId,
+    /// Its place in the shard's order.
+    pub seq: Seq,
+    /// The key and its new version, unless the write has changed nothing.
+    pub effect: Option<(Key, Version)>,
+    /// Whether it has deleted the key.
+    pub is_delete: bool,
 }

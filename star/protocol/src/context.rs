@@ -21,6 +21,7 @@ use star_types::{
 
 use crate::{
     catch_up::{CopyPace, LargePartQueue},
+    changes::Applied,
     commit_order::Barriers,
     commit_progress::CommitProgress,
     config::NodeConfig,
@@ -98,6 +99,8 @@ pub(crate) struct Shared {
     pub(crate) peer_batches: PeerBatches,
     /// The number of this server's latest write.
     pub(crate) last_write: u64,
+    /// The committed writes that the simulator has yet to take, once it has asked for them.
+    pub(crate) applied: Option<Vec<Applied>>,
     pub(crate) own: OwnWrites,
     pub(crate) write_queue: WriteQueue,
     pub(crate) barriers: Barriers,

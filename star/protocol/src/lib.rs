@@ -51,7 +51,7 @@ mod uncommitted_writes;
 mod write_queue;
 
 pub use catch_up::CatchUpBug;
-pub use changes::ChangeBug;
+pub use changes::{Applied, ChangeBug};
 pub use cold_keys::IndexBug;
 pub use config::{Bug, LinkWatch, NodeConfig};
 pub use journal::{JournalBug, MergeBug, RecoverError, Recovered, SnapshotObject, SnapshotPart};

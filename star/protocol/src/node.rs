@@ -33,7 +33,7 @@ use star_types::{
 
 use crate::{
     catch_up::{is_retry_due, learns_without_space, stall},
-    changes::Watches,
+    changes::{Applied, Watches},
     cold_keys::{IndexBug, fetch_scan, index_damaged_since},
     commit_order::end_of_order,
     commit_progress::CommitProgress,
@@ -337,6 +337,11 @@ impl<S: Store> StarNode<S> {
     /// Returns whether no watch request needs a turn before `time`.
     pub fn are_watches_idle_until(&self, time: Time) -> bool {
         self.watches.is_idle_until(time)
+    }
+
+    /// Returns the writes that were committed here since the last call. It needs the cargo feature `planted-bugs`.
+    pub fn take_applied(&mut self) -> Vec<Applied> {
+        self.shared.applied.replace(Vec::new()).unwrap_or_default()
     }
 
     /// What is wrong with this server, if anything.

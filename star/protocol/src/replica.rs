@@ -37,7 +37,7 @@ use crate::{
         Advance, Answer, CatchUpBug, Contents, Decision, Learner, Part, Reply, Request, Source, Step, WriteLimits,
         changes_retained,
     },
-    changes::{self, Archiver, ChangeBug, ChangeLog, Entry, Excerpt, Retention},
+    changes::{self, Applied, Archiver, ChangeBug, ChangeLog, Entry, Excerpt, Retention},
     cold_keys::{IndexBug, KeyWaits, fetch_key, fetch_next_keys, index_damaged_since},
     config::{Bug, NodeConfig},
     context::{Context, Facts, Io, Shared},
@@ -1172,6 +1172,14 @@ impl Replica {
     pub(crate) fn apply(&mut self, cx: &mut Context<'_, impl Io>, stamp: &Stamp, retention: &Retention) {
         let seq = self.order.committed();
         cx.shared.counters.committed += 1;
+        if cfg!(feature = "planted-bugs")
+            && let Some(applied) = &mut cx.shared.applied
+        {
+            let head = self.buffer.get(&stamp.write).map(|write| &write.head).zip(stamp.effect());
+            let is_delete = head.is_some_and(|(head, _)| head.operation == Operation::Delete);
+            let effect = head.map(|(head, version)| (head.key.clone(), version));
+            applied.push(Applied { star: self.star, seq, effect, is_delete });
+        }
         if stamp.write.origin != cx.me() {
             self.followers.add_waiter(Some(stamp.write.origin));
         }
@@ -1816,10 +1824,15 @@ impl Replica {
 
 /// Watches and feeds. `DESIGN/changes.md` explains the rules.
 impl Replica {
+    /// Returns the position after the last committed write.
+    pub fn end_of_changes(&self) -> ShardPosition {
+        let history = self.changes.history().max(self.view.founded);
+        ShardPosition { star: self.star, history, seq: self.order.committed() }
+    }
+
     /// Returns the shard as watches and feeds read it.
     pub(crate) fn shard<'a, I: Io>(&'a self, cx: &'a Context<'_, I>) -> changes::Shard<'a, I::Store> {
-        let history = self.changes.history().max(self.view.founded);
-        let end = ShardPosition { star: self.star, history, seq: self.order.committed() };
+        let end = self.end_of_changes();
         changes::Shard { store: cx.store, log: &self.changes, stars: cx.config.stars, end, last: self.order.last() }
     }
 

@@ -415,6 +415,7 @@ impl<S: Subject> World<S> {
                 self.copies.forget(star, Some(self.now));
             }
         }
+        self.excuse_gaps();
         if !self.plane.has_lost_memory() && !self.has_history_ended() {
             self.copies.record_views(self.plane.state());
         }

@@ -7,7 +7,7 @@ use star_control::View;
 use star_core::ids::{ServerId, StarId};
 
 use super::{
-    ObjectCounts, Server, World,
+    ChangeCounts, ObjectCounts, Server, World,
     client::Client,
     faults::FaultKind,
     settings::{MS, SECOND},
@@ -86,6 +86,9 @@ pub struct Summary {
     /// What the clients of objects met.
     #[serde(default)]
     pub objects: ObjectCounts,
+    /// What the readers of watches and feeds met.
+    #[serde(default)]
+    pub changes: ChangeCounts,
     /// Messages between servers.
     pub messages: u64,
     /// Messages that were lost.
@@ -144,6 +147,7 @@ impl Summary {
         self.refused += other.refused;
         self.lost_disks += other.lost_disks;
         self.objects.add(&other.objects);
+        self.changes.add(&other.changes);
         self.messages += other.messages;
         self.lost += other.lost;
         self.keys += other.keys;
@@ -207,6 +211,7 @@ impl<S: Subject> World<S> {
             refused: self.disasters.refused,
             lost_disks: (self.lost_disk.is_some() && self.protected_shards().next().is_some()).into(),
             objects,
+            changes: self.changes.as_ref().map_or_default(|changes| changes.counts),
             messages: self.network.sent,
             lost: self.network.lost,
             keys: judged.keys,
@@ -239,6 +244,7 @@ impl<S: Subject> World<S> {
             return Ok(());
         }
         self.stores_agree()?;
+        self.check_replays()?;
         self.checks.at_end(&self.servers, &self.book, self.now)
     }
 
@@ -294,7 +300,8 @@ impl<S: Subject> World<S> {
         if let Some(client) = self.clients.iter().find(|client| client.under_way.is_some()) {
             return Some(format!("client {} waits for an answer", client.number));
         }
-        self.checks.at_rest(&self.servers, &self.book, self.now).err().or_else(|| self.unfinished_objects())
+        let unfinished = self.checks.at_rest(&self.servers, &self.book, self.now).err();
+        unfinished.or_else(|| self.unfinished_objects()).or_else(|| self.unfinished_reader())
     }
 
     /// Whether a star has as many members as it should, all of them serving, and everybody knows it and has a lease.

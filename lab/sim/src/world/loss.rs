@@ -150,6 +150,7 @@ impl<S: Subject> World<S> {
         }
         self.plane.start_anew(self.servers.iter().map(Server::next_life));
         self.foundations.start_anew(self.plane.state());
+        self.restart_readers();
         self.checks = Checks::new(self.settings.stars, self.settings.disasters > 0);
     }
 }

@@ -5,6 +5,7 @@
 
 mod agent;
 mod book;
+mod changes;
 mod client;
 mod copies;
 mod damage;
@@ -46,6 +47,7 @@ use star_core::{
 pub use self::disk::{DamagedSnapshot, Hole};
 use self::{
     agent::Occasion,
+    changes::{ChangeEvent, Changes, is_reader_request},
     client::Client,
     disaster::Disasters,
     faults::{FaultKind, Undo},
@@ -63,6 +65,7 @@ use self::{
 };
 pub(crate) use self::{book::Book, foundations::Foundations, server::Server};
 pub use self::{
+    changes::ChangeCounts,
     end::{Failure, Summary},
     objects::ObjectCounts,
     settings::Settings,
@@ -126,6 +129,7 @@ pub struct World<S: Subject> {
     accepts_further_loss: bool,
     copies: IntactCopies,
     objects: Option<Objects>,
+    changes: Option<Changes>,
     replicas: Option<Replicas>,
 }
 
@@ -198,6 +202,7 @@ pub(crate) enum Event<S: Subject> {
     Cut(ScriptedCut),
     Undo(u64),
     Object(ObjectEvent),
+    Change(ChangeEvent),
     Sickness(SicknessEvent),
 }
 
@@ -246,6 +251,7 @@ impl<S: Subject> World<S> {
             accepts_further_loss: false,
             copies: IntactCopies::default(),
             objects: Objects::new(seed, &settings),
+            changes: Changes::new(seed, &settings),
             replicas: Replicas::new(seed, &settings),
             settings,
             subject,
@@ -264,6 +270,7 @@ impl<S: Subject> World<S> {
         }
         (0..self.settings.workload.clients).for_each(|client| self.queue.plan(0, Event::Wake(client)));
         self.begin_objects();
+        self.begin_changes();
         self.begin_sickness();
         self.settings.script.iter().for_each(|cut| self.queue.plan(cut.at, Event::Cut(*cut)));
         if self.settings.faults.weights.iter().any(|weight| *weight > 0) {
@@ -308,6 +315,7 @@ impl<S: Subject> World<S> {
                 }
             }
             Event::Wake(client) => self.wake(client),
+            Event::Answer { token, answer } if is_reader_request(token) => self.on_feed_response(token, &answer.0)?,
             Event::Answer { token, .. } if is_object_request(token) && self.has_history_ended() => {}
             Event::Answer { token, answer } if is_object_request(token) => {
                 self.on_object_response(token, &answer.0, &answer.1)?;
@@ -320,6 +328,7 @@ impl<S: Subject> World<S> {
             Event::Undo(number) => self.undo(number),
             Event::Object(_) if self.has_history_ended() => {}
             Event::Object(event) => self.on_object_event(event),
+            Event::Change(event) => self.on_change_event(event),
             Event::Sickness(event) => self.on_sickness_event(event)?,
         }
         Ok(true)

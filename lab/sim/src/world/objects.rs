@@ -182,6 +182,7 @@ impl<S: Subject> World<S> {
             return Ok(());
         };
         objects.ledger.has_lost = has_lost;
+        objects.ledger.has_feeds = self.settings.has_readers;
         objects.ledger.first_versions = self.checks.first_versions().cloned().unwrap_or_default();
         let state = (server.life, node.store().changes());
         if std::mem::replace(&mut objects.checked[usize::from(id.0)], state) == state {

@@ -10,7 +10,7 @@ use std::{
 use star_control::{Claim, ClusterState, StoreFacts, agent::JournalFacts};
 use star_core::{
     ids::{Incarnation, ServerId, StarId},
-    message::Request,
+    message::{Request, WatchRequest},
     protocol::{IDLE_TICK, Input, TICK_MS, Token},
     time::Time,
 };
@@ -102,6 +102,7 @@ pub(crate) struct Stop {
 /// What waits in an inbox.
 pub(crate) enum Arrival<S: Subject> {
     Request { token: Token, request: Box<Request> },
+    Watch { token: Token, request: Box<WatchRequest> },
     Message { from: ServerId, parcel: Rc<Parcel<S::Message>> },
     LinkUp { to: ServerId, generation: u64 },
     LinkDown(ServerId),
@@ -219,6 +220,7 @@ impl<S: Subject> World<S> {
             });
         }
         self.checks.forget(id);
+        self.begin_recording(id);
         self.queue.plan(first_tick, Event::Tick { server: id, life });
         self.start_agent(id, journal);
         if has_journal {
@@ -287,8 +289,11 @@ impl<S: Subject> World<S> {
         let server = self.server(id);
         let life = server.life;
         // An idle server gets the fewest ticks that a real one may get.
+        let until = server.clock(now) + IDLE_TICK;
+        let is_idle =
+            |node: &S| node.may_skip_ticks() && node.as_star().is_none_or(|node| node.are_watches_idle_until(until));
         let is_skipped =
-            server.node.as_ref().is_some_and(S::may_skip_ticks) && now - server.ticked_at < IDLE_TICK.as_nanos() as u64;
+            server.node.as_ref().is_some_and(is_idle) && now - server.ticked_at < IDLE_TICK.as_nanos() as u64;
         if !is_skipped && !std::mem::replace(&mut server.tick_waits, true) {
             server.ticked_at = now;
             self.arrive(id, Arrival::Tick);
@@ -309,13 +314,17 @@ impl<S: Subject> World<S> {
         for _ in 0..batch {
             let Some(arrival) = self.servers[at].inbox.pop_front() else { break };
             self.before_input(id, &arrival);
-            let Some(input) = self.input(id, arrival) else { continue };
+            let Some(input) = self.input(id, arrival) else {
+                self.check_watch_responses(id)?;
+                continue;
+            };
             self.steps += 1;
             let node = self.servers[at].node.as_mut().ok_or("a server that is gone takes a turn")?;
             let sent = effects.sent().len();
             node.step(now, input, &mut effects);
             self.check_copies(id, &effects.sent()[sent..])?;
             self.record_expiry_times(id);
+            self.record_changes(id)?;
         }
         let sent = effects.sent().len();
         let stars = u64::from(self.settings.stars);
@@ -339,6 +348,8 @@ impl<S: Subject> World<S> {
             }
         }
         self.check_copies(id, &effects.sent()[sent..])?;
+        self.record_changes(id)?;
+        self.answer_watches(id)?;
         self.dispatch(id, &mut effects)?;
         self.effects = effects;
         let server = &mut self.servers[at];
@@ -379,6 +390,10 @@ impl<S: Subject> World<S> {
                 });
                 server.open.insert(token);
                 Input::Request { token, request: *request }
+            }
+            Arrival::Watch { token, request } => {
+                self.start_watch(id, token, *request);
+                return None;
             }
             Arrival::Message { from, parcel } => {
                 let of = [2, u64::from(from.0), number, parcel.digest];

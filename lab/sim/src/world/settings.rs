@@ -98,6 +98,8 @@ pub struct Settings {
     pub demotion_bug: Option<DemotionBug>,
     /// The clients of objects with chunks and lifetimes, if there are any. Servers have wall clocks only then.
     pub objects: Option<ObjectSettings>,
+    /// Whether clients follow watches and feeds.
+    pub has_readers: bool,
     /// A mistake of the disks' keepers, put in on purpose.
     pub disk_bug: Option<DiskBug>,
     /// A mistake of the agents, put in on purpose.
@@ -271,6 +273,7 @@ impl Settings {
             sickness: None,
             demotion_bug: None,
             objects: None,
+            has_readers: false,
             disk_bug: None,
             control_bug: None,
             settings_bug: None,
@@ -449,6 +452,16 @@ impl Settings {
         (workload.clients, workload.keys, workload.value_bytes_max) = (1, 2, 16);
         // The check of that client's lists knows only its own keys.
         workload.weights[4] = 0;
+        self
+    }
+
+    /// Adds readers of watches and feeds. The clients write more, so that the change logs overflow.
+    #[must_use]
+    pub fn with_changes(mut self) -> Self {
+        self.has_readers = true;
+        self.workload.weights[0] = 5;
+        self.workload.weights[6] = 20;
+        self.steps = 8_000;
         self
     }
 

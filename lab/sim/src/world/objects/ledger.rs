@@ -93,6 +93,8 @@ pub(super) struct Ledger {
     pub(super) counts: ObjectCounts,
     /// Whether a star may have lost acknowledged writes. Only the checks that need no history apply then.
     pub(super) has_lost: bool,
+    /// Whether the run has feeds.
+    pub(super) has_feeds: bool,
     pub(super) first_versions: FirstVersions,
     /// The time that was first seen of each version of a key, by the key's hash.
     times_ms: Map<(u64, Version), u64>,
@@ -107,6 +109,7 @@ impl Ledger {
             records: Vec::new(),
             counts,
             has_lost: false,
+            has_feeds: false,
             first_versions: FirstVersions::default(),
             times_ms: Map::default(),
         }

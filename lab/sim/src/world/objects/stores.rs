@@ -8,7 +8,7 @@ use std::{
 use star_core::{
     ids::StarId,
     key::Key,
-    object::{Catalog, RunId, Trailer, is_internal},
+    object::{Catalog, FEED_RUN, RunId, Trailer, is_internal},
     store::{first_keys, prelude::*},
 };
 
@@ -47,7 +47,9 @@ pub(super) fn check(
         if has_min_copies && !node.replicas()[usize::from(star.0)].view().is_member(node.config().me) {
             continue;
         }
-        if header.trailer.is_none() {
+        // The segments of feeds have no time.
+        let is_segment = ledger.has_feeds && is_internal(key.as_str()) && header.modified.ms().is_none();
+        if header.trailer.is_none() && !is_segment {
             ledger.check_time(key, header.version, header.modified.ms())?;
         }
         if header.trailer.is_none() || is_internal(key.as_str()) {
@@ -80,6 +82,7 @@ pub(super) fn leftover(node: &Star, now_ms: u64) -> Option<String> {
     keys.iter().find_map(|key| {
         let what = match RunId::of_chunk(key.as_str()) {
             Some(run) => (!referenced.contains(&run)).then_some("an unreferenced chunk"),
+            None if trailer(key).is_some_and(|trailer| trailer.runs().iter().any(|run| run.id == FEED_RUN)) => None,
             None if is_internal(key.as_str()) => Some("a hold"),
             None => (trailer(key)?.expires_ms()? < now_ms + SOON_MS).then_some("a due object"),
         };
