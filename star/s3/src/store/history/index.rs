@@ -51,14 +51,14 @@ pub(in crate::store) struct Intent {
     pub(in crate::store) written: Vec<Entry>,
     /// The foreign ids that were deleted, with their positions.
     pub(in crate::store) retired: Vec<(String, Position)>,
+    /// What the write that removes the intent announces.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(in crate::store) outcomes: Vec<Outcome>,
     /// The records and contents to delete, with their versions: a restore may write the same keys again.
     pub(in crate::store) garbage: Vec<(String, Version)>,
     /// Whether the inline entries move to records of their own. That is given up if they do not fit.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(in crate::store) moves_inline: bool,
-    /// What the write that removes the intent announces.
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub(in crate::store) outcomes: Vec<Outcome>,
 }
 
 /// The record of one version.
