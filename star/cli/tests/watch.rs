@@ -115,7 +115,7 @@ fn start_all(servers: &mut Cluster, place: &Place) {
 
 #[test]
 fn a_rolling_restart_and_a_paused_server_cause_no_gap() {
-    let place = Place::new(3).with_default_lease();
+    let place = Place::new(3);
     let mut servers = Cluster::serve(&place);
     let client = connect(&place);
     let mut subscription = client.subscribe("k").expect("a subscription");

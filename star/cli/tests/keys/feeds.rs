@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 use star_core::{
-    StarId,
+    KeyRef, StarId,
     message::{FeedName, Local, ObjectRequest, Request, WatchRequest, frame::FrameKind},
     object::SYSTEM_PREFIX,
 };
@@ -11,6 +11,13 @@ use crate::keys::{
     connection::{CODECS, Codec, compact, outcome, set},
     server::Server,
 };
+
+/// Returns a key with this prefix in shard 0, which is the only one in which these tests create a feed.
+fn key_in_first_shard(server: &Server, prefix: &str) -> String {
+    let stars = server.cluster.status()["stars"].as_array().expect("the shards").len() as u16;
+    let mut keys = (0..1000).map(|number| format!("{prefix}{number}"));
+    keys.find(|key| KeyRef::new(key).star(stars) == StarId(0)).expect("a key")
+}
 
 fn keys_of(response: &Value) -> Vec<&str> {
     response["notices"].as_array().expect("notices").iter().filter_map(|event| event["key"].as_str()).collect()
@@ -25,13 +32,15 @@ fn only_admins_manage_a_feed_and_only_its_consumer_reads_it() {
     let mut other = server.log_in(addr, &server.cluster.new_key("other", &["--write", ""]));
     let create = json!({"type": "CREATE_FEED", "star": 0, "feed": "f", "prefix": "f/", "consumer": "consumer"});
     let delete = json!({"type": "DELETE_FEED", "star": 0, "feed": "f"});
-    let read = json!({"type": "WATCH", "feed": "f", "wait_ms": 0});
+    let read = json!({"type": "WATCH", "feed": "f", "stars": [0], "wait_ms": 0});
     let list = json!({"type": "LIST_FEEDS", "star": 0});
     admin.ok(&create);
-    admin.ok(&set("f/secret", "v"));
-    admin.ok(&set("f/public/1", "v"));
+    let secret = key_in_first_shard(&server, "f/secret/");
+    let public = key_in_first_shard(&server, "f/public/");
+    admin.ok(&set(&secret, "v"));
+    admin.ok(&set(&public, "v"));
     let all = admin.ok(&read);
-    assert_eq!(keys_of(&all), ["f/secret", "f/public/1"]);
+    assert_eq!(keys_of(&all), [&secret, &public]);
     let acknowledge = json!({"type": "ACK_FEED", "star": 0, "feed": "f", "cursor": all["next"]});
     for codec in CODECS {
         for request in [&create, &delete] {
@@ -42,14 +51,19 @@ fn only_admins_manage_a_feed_and_only_its_consumer_reads_it() {
         }
         assert_eq!(other.ask(codec, &list)["feeds"], json!([]));
         assert_eq!(consumer.ask(codec, &list)["feeds"][0]["pending"], 2);
-        assert_eq!(keys_of(&consumer.ask(codec, &read)), ["f/public/1"]);
+        assert_eq!(keys_of(&consumer.ask(codec, &read)), [&public]);
     }
 
     // The server replaces the caller that a client names.
     let feed = FeedName { name: "f".into(), caller: Some("consumer".into()) };
     let forged = Request::from(ObjectRequest::ListFeeds { star: StarId(0), caller: feed.caller.clone() });
     assert_eq!(other.exchange(&compact(FrameKind::Request, 1, &forged))["feeds"], json!([]));
-    let forged = Local::Watch(Box::new(WatchRequest { feed: Some(feed), limit: 9, ..WatchRequest::default() }));
+    let forged = Local::Watch(Box::new(WatchRequest {
+        feed: Some(feed),
+        stars: vec![StarId(0)],
+        limit: 9,
+        ..WatchRequest::default()
+    }));
     assert_eq!(outcome(&other.exchange(&compact(FrameKind::Local, 1, &forged))), "FORBIDDEN");
 
     consumer.ok(&acknowledge);
@@ -68,9 +82,9 @@ fn only_admins_see_changes_of_system_keys() {
     admin.ok(&watch);
     assert_eq!(outcome(&reader.ask(Codec::Json, &watch)), "FORBIDDEN");
     admin.ok(&json!({"type": "CREATE_FEED", "star": 0, "feed": "f", "prefix": SYSTEM_PREFIX, "consumer": "reader"}));
-    let key = format!("{SYSTEM_PREFIX}bucket/#record");
+    let key = key_in_first_shard(&server, &format!("{SYSTEM_PREFIX}bucket/#record"));
     admin.ok(&set(&key, "v"));
-    let read = json!({"type": "WATCH", "feed": "f", "wait_ms": 0});
+    let read = json!({"type": "WATCH", "feed": "f", "stars": [0], "wait_ms": 0});
     assert_eq!(keys_of(&admin.ok(&read)), [key]);
     assert_eq!(reader.ok(&read)["notices"], json!([]));
 }

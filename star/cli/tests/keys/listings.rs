@@ -130,7 +130,12 @@ fn watches_show_only_readable_keys_and_end_with_the_key() {
     }
     owner.ok(&json!({"type": "DELETE", "key": "c/1"}));
     owner.ok(&set(LAST, "value"));
-    let visible = |prefix| [expected(prefix, ""), vec![LAST.to_owned()]].concat();
+    // The changes of different shards have no common order.
+    let sorted = |mut keys: Vec<String>| {
+        keys.sort();
+        keys
+    };
+    let visible = |prefix| sorted([expected(prefix, ""), vec![LAST.to_owned()]].concat());
 
     let mut position = Value::Null;
     for codec in CODECS {
@@ -139,25 +144,26 @@ fn watches_show_only_readable_keys_and_end_with_the_key() {
             let mut connection = server.log_in(addr, &key);
             let mut seen = Vec::<String>::new();
             position = start.clone();
-            wait_until("the last change is reported", || {
-                let request = json!({"type": "WATCH", "prefix": prefix, "after": position, "limit": limit});
+            wait_until("all changes are reported", || {
+                let request =
+                    json!({"type": "WATCH", "prefix": prefix, "after": position, "limit": limit, "wait_ms": 0});
                 let mut response = connection.ask(codec, &request);
                 let notices = response["notices"].as_array().expect("notices");
                 seen.extend(notices.iter().map(|notice| notice["key"].as_str().expect("a key").to_owned()));
-                position = response["next"].take();
-                seen.last().is_some_and(|key| key == LAST)
+                std::mem::replace(&mut position, response["next"].take()) == position
             });
-            assert_eq!(seen, visible(prefix), "{prefix:?} in {codec:?}");
+            assert_eq!(sorted(seen), visible(prefix), "{prefix:?} in {codec:?}");
         }
     }
     let mut seen = Vec::new();
-    while seen.last().is_none_or(|key| key != LAST) {
+    while seen.len() < visible("").len() {
         match client.next(&mut subscription, Duration::from_mins(1)).expect("a change") {
             Some(Event::Changed(notice)) => seen.push(notice.key.to_string()),
             other => panic!("{other:?} after {seen:?}"),
         }
     }
-    assert_eq!(seen, visible(""));
+    assert_eq!(sorted(seen), visible(""));
+    assert_eq!(subscription.try_next(), None);
 
     let waiting = CODECS.map(|codec| {
         let mut connection = server.log_in(addr, &key);
