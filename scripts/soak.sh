@@ -186,6 +186,7 @@ steps() {
         echo "sim/$mode/cold-keys simulate 400 --mode $mode --cold-keys --objects"
         echo "sim/$mode/lose-disk-mixed simulate 400 --mode $mode --lose-disk --mixed"
         echo "sim/$mode/no-journals simulate 1000 --mode $mode --no-journals"
+        echo "sim/$mode/changes simulate 400 --mode $mode --changes --mixed"
     done
     cat << 'END'
 sim/churn/soon simulate 400 --mode churn --soon --objects

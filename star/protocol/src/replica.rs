@@ -1876,9 +1876,12 @@ impl Replica {
         (has_readers || log.history > Epoch(0)).then_some(log)
     }
 
-    /// Begins a new history if the view has lost writes. A member that copies nothing would not learn that from another.
+    /// Begins a new history if the view has lost writes, or has resumed without journals. A member that copies nothing would not
+    /// learn that from another.
     fn record_loss(&mut self, cx: &mut Context<'_, impl Io>, view: &View) {
-        let is_new = view.may_lack_writes && view.history() > self.changes.history().max(view.founded);
+        let has_journals = cx.shared.cluster.as_ref().is_some_and(|cluster| cluster.relies_on_journals());
+        let is_new =
+            (view.may_lack_writes || !has_journals) && view.history() > self.changes.history().max(view.founded);
         if is_new && view.is_member(cx.me()) && !cx.config.has_bug(ChangeBug::HistoryKeptAfterLoss) {
             self.changes.raise_history(view.history());
             self.journal.record_excerpt(cx, &self.order, Excerpt { history: view.history(), ..Excerpt::default() });
@@ -2549,7 +2552,8 @@ impl Replica {
         // A repeated resumption finds the raised floor in the journal. Raising it again would differ from a joining member's copy.
         let is_certain = (!view.may_lack_writes && record.is_exact()) || view.resumed == self.view.resumed;
         self.version_floor = if is_certain { record.version_floor } else { record.version_floor.after_loss() };
-        if !is_certain && !cx.config.has_bug(ChangeBug::HistoryKeptAfterLoss) {
+        // A mapped store does not record its history.
+        if !(is_certain && self.recorded.is_from_journal()) && !cx.config.has_bug(ChangeBug::HistoryKeptAfterLoss) {
             self.changes.raise_history(view.history());
         }
         if !cx.config.has_bug(Bug::ResumedSessionsNew) {
