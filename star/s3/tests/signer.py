@@ -33,6 +33,8 @@ class Signer:
         self.scope = f"{self.date[:8]}/us-east-1/s3/aws4_request"
         #: In which the headers are signed.
         self.encoding = "utf-8"
+        #: MinIO's clients keep the order of a repeated parameter's values.
+        self.sorts_values = True
 
     def sign(self, algorithm: str, *lines: str) -> str:
         key = f"AWS4{self.key.secret}".encode()
@@ -42,7 +44,8 @@ class Signer:
 
     def sign_request(self, method: str, target: str, headers: dict[str, str], payload: str) -> str:
         path, _, query = target.partition("?")
-        pairs = sorted(pair.partition("=")[::2] for pair in query.split("&") if pair)
+        pairs = [pair.partition("=")[::2] for pair in query.split("&") if pair]
+        pairs.sort(key=lambda pair: pair if self.sorts_values else pair[:1])
         lines = [f"{name}:{' '.join(value.split())}" for name, value in sorted(headers.items())]
         canonical = [method, path, "&".join(map("=".join, pairs)), *lines, "", ";".join(sorted(headers)), payload]
         return self.sign(ALGORITHM, sha256("\n".join(canonical).encode(self.encoding)))

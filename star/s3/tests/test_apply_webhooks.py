@@ -59,7 +59,7 @@ def webhooks(site: Gateway) -> dict[str, bool]:
 
 def test_a_file_sets_up_a_webhook_and_never_prints_its_token(site: Gateway, receiver: Receiver) -> None:
     (site.directory / "token").write_text(f"{TOKEN}\n")
-    text = f'{RULES}{receiver.table}token_file = "token"\n'
+    text = f'[buckets.star]\n{RULES}{receiver.table}token_file = "token"\n'
     shown = apply(site, text, "--dry-run", "--json").out + apply(site, text).out
     assert "+ webhook thumbs: token\n" in shown
     bucket = Bucket(site.client(), "photos")

@@ -100,6 +100,11 @@ def test_invalid_requests(gateway: Gateway, signer: Signer, bucket: Bucket) -> N
     assert send(gateway, signer.request("GET", f"/{unique_name()}?{CREATED}")).error == (404, "NoSuchBucket")
 
 
+def test_the_signature_of_mc_is_accepted(gateway: Gateway, signer: Signer) -> None:
+    signer.sorts_values = False
+    assert send(gateway, signer.request("GET", f"/{unique_name()}/?{LIKE_MC}")).error == (404, "NoSuchBucket")
+
+
 def test_a_key_sees_only_what_it_may_read(gateway: Gateway, bucket: Bucket) -> None:
     key = gateway.add_key("--read", f"{bucket.name}/own/")
     unlisted = {"StringLike": {"s3:prefix": "own/unlisted*"}}

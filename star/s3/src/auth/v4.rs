@@ -149,8 +149,8 @@ fn verify(
     for name in special.chain(["host"]) {
         ensure!(names.binary_search(&name).is_ok(), AccessDenied, "the header {name} is not signed");
     }
-    let check = |chain: &Chain, path: &str| {
-        let text = canonical_of(request, path, signed, payload);
+    let check = |chain: &Chain, path: &str, sorts_values: bool| {
+        let text = canonical_of(request, path, signed, payload, sorts_values);
         // A client that sends Latin-1 signs either the text or its bytes.
         check_signature(&chain.sign_request(text.as_bytes()), signature).or_else(|error| {
             let bytes = as_received(request, &text).ok_or(error)?;
@@ -160,7 +160,11 @@ fn verify(
     let (key, chain) = keys.verify(key, now_ms, |key| {
         let chain = Chain::new(key, time, scope, signature);
         // Some clients and proxies encode fewer characters than were signed.
-        check(&chain, request.uri.path()).or_else(|_| check(&chain, &encode_path(&decode(request.uri.path())?)))?;
+        let path = request.uri.path();
+        let checked = check(&chain, path, true).or_else(|_| check(&chain, &encode_path(&decode(path)?), true));
+        // MinIO's clients sign the repeated parameter of the listen call in the order of the URL.
+        let is_listen = request.parameter("events").is_some();
+        checked.or_else(|error| if is_listen { check(&chain, path, false) } else { Err(error) })?;
         Ok(chain)
     })?;
     Ok(Identity { key: Some(key), chain: Some(chain) })
@@ -182,9 +186,13 @@ fn as_received(request: &Request, canonical: &str) -> Option<Vec<u8>> {
 
 /// Encodes a query in the order that a signature needs.
 pub(crate) fn encode_query<T: AsRef<[u8]>>(parameters: impl Iterator<Item = (T, T)>) -> String {
+    encode_sorted(parameters, true)
+}
+
+fn encode_sorted<T: AsRef<[u8]>>(parameters: impl Iterator<Item = (T, T)>, sorts_values: bool) -> String {
     let mut query: Vec<_> =
         parameters.map(|(name, value)| (encode_bytes(name.as_ref()), encode_bytes(value.as_ref()))).collect();
-    query.sort();
+    query.sort_by(|one, other| if sorts_values { one.cmp(other) } else { one.0.cmp(&other.0) });
     let mut text = String::new();
     for (index, (name, value)) in query.iter().enumerate() {
         text.extend([if index == 0 { "" } else { "&" }, name.as_str(), "=", value.as_str()]);
@@ -209,11 +217,12 @@ fn canonical(
     text
 }
 
-fn canonical_of(request: &Request, path: &str, signed: &str, payload: &str) -> String {
+fn canonical_of(request: &Request, path: &str, signed: &str, payload: &str, sorts_values: bool) -> String {
     // The signature also covers the parameters that a read ignores.
     let is_in_url = request.parameter("X-Amz-Signature").is_some();
     let parameters = query_pairs(request.uri.query().unwrap_or_default());
-    let query = encode_query(parameters.filter(|(name, _)| !(is_in_url && name[..] == *b"X-Amz-Signature")));
+    let query =
+        encode_sorted(parameters.filter(|(name, _)| !(is_in_url && name[..] == *b"X-Amz-Signature")), sorts_values);
     canonical([request.method.as_str(), path, &query], signed, payload, |name, text| {
         for (index, value) in request.values(name).enumerate() {
             text.push_str(if index == 0 { "" } else { "," });
@@ -285,7 +294,7 @@ pub(crate) fn sign_target(
     let head = hyper::Request::builder().method(method).uri(&target).header("host", host).body(());
     let head = head.map_err(|error| Code::InvalidURI.because(error.to_string()))?;
     let request = Request::new(head.into_parts().0, &Settings::default())?;
-    let canonical = canonical_of(&request, request.uri.path(), "host", UNSIGNED_PAYLOAD);
+    let canonical = canonical_of(&request, request.uri.path(), "host", UNSIGNED_PAYLOAD, true);
     Ok(format!("{target}&X-Amz-Signature={}", Chain::new(key, &time, &scope, "").sign_request(canonical.as_bytes())))
 }
 
