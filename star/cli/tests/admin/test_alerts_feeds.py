@@ -34,8 +34,13 @@ def test_a_feed_without_a_consumer_is_shown_and_alerts(star: Deployment, closed_
     assert "feeds" not in status(star, "--key-file=shop.key")
     assert metric(closed_server, "star_refusals_total") == 0
 
+    # A change takes 38 bytes. So each of the 8 shards has space for exactly two.
+    star.run("feed", "create", "orders", "shop/", f"--max-size={8 * 2 * 38}B")
+    prometheus.await_firing("StarFeedBehind")
+    assert advice(star) == {"feed_lag"}
+
     star.run("feed", "create", "orders", "shop/", "--max-age=1s")
-    prometheus.await_firing("StarFeedBehind", "StarFeedGap")
+    prometheus.await_firing("StarFeedGap")
     eventually(lambda: advice(star), {"feed_gap"})
     assert b"Advice: 1 feed has dropped changes" in star.run("status", "--check")
 
