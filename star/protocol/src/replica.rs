@@ -2553,7 +2553,8 @@ impl Replica {
         let is_certain = (!view.may_lack_writes && record.is_exact()) || view.resumed == self.view.resumed;
         self.version_floor = if is_certain { record.version_floor } else { record.version_floor.after_loss() };
         // A mapped store does not record its history.
-        if !(is_certain && self.recorded.is_from_journal()) && !cx.config.has_bug(ChangeBug::HistoryKeptAfterLoss) {
+        let keeps_history = is_certain && self.recorded.is_from_journal();
+        if !keeps_history && !cx.config.has_bug(ChangeBug::HistoryKeptAfterLoss) {
             self.changes.raise_history(view.history());
         }
         if !cx.config.has_bug(Bug::ResumedSessionsNew) {

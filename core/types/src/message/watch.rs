@@ -37,7 +37,7 @@ pub struct WatchRequest {
     pub prefix: CompactString,
     /// The feed to read.
     pub feed: Option<FeedName>,
-    /// Where to continue. Without a cursor, a watch starts now. A feed starts at its acknowledged position in each shard that has none.
+    /// Where to continue. Without a cursor, a watch starts now, and also waits. A feed starts at its acknowledged position in each shard that has none.
     pub after: Option<Cursor>,
     /// The shards to read, which the server must serve; all if it is empty.
     #[serde(deserialize_with = "bounded::list::<_, _, LIST_MAX>")]
