@@ -8,7 +8,6 @@ from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
 from http.client import HTTPConnection, HTTPResponse, IncompleteRead
 from pathlib import Path
-from urllib.parse import unquote_plus
 
 import pytest
 from buckets import Bucket
@@ -46,7 +45,7 @@ class Stream:
 
     def event(self) -> tuple[str, str]:
         record = next(self.records())
-        return record["eventName"], unquote_plus(record["s3"]["object"]["key"])
+        return record["eventName"], record["s3"]["object"]["key"]
 
     def assert_cut(self) -> None:
         """Asserts that the connection is cut before any further event."""
@@ -73,7 +72,7 @@ def test_each_change_has_one_event(gateway: Gateway, any_bucket: Bucket) -> None
         record = next(stream.records())
         assert (record["eventName"], record["s3"]["bucket"]["name"]) == (PUT, any_bucket.name)
         found = record["s3"]["object"]
-        assert (unquote_plus(found["key"]), found["size"], f'"{found["eTag"]}"') == ("a b+ü", 5, written["ETag"])
+        assert (found["key"], found["size"], f'"{found["eTag"]}"') == ("a b+ü", 5, written["ETag"])
         assert found.get("versionId") == written.get("VersionId")
         any_bucket.delete("a b+ü")
         name = "DeleteMarkerCreated" if "VersionId" in written else "Delete"

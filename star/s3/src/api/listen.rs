@@ -201,8 +201,9 @@ impl Listener {
 
     fn line(&self, bucket: &Bucket, event: &Event) -> String {
         let mut record = event.record(bucket, &self.call.settings().region, "Config");
-        // The clients of this call expect the name with `s3:`.
+        // The clients of this call expect the name with `s3:`, and the key without URL encoding.
         record["eventName"] = event.name.into();
+        record["s3"]["object"]["key"] = event.key.as_str().into();
         json!({"Records": [record]}).to_string() + "\n"
     }
 }
