@@ -2,7 +2,7 @@
 
 use star_sim::{
     campaign::{Campaign, Mode},
-    world::{ChangeCounts, Summary},
+    world::{ChangeCounts, Summary, faults::FaultKind},
 };
 
 use crate::star::run_seeds;
@@ -25,7 +25,7 @@ fn readers_continue_at_servers_that_have_caught_up() {
 #[test]
 fn feeds_lose_nothing_when_all_servers_are_killed() {
     let total = run(Campaign { mode: Mode::Kills, journals: true, ..Campaign::default() });
-    assert!(total.resumed > 0, "{total:?}");
+    assert!(total.faults_by_kind[FaultKind::FullCrash as usize] > 0, "{total:?}");
 }
 
 #[test]

@@ -162,7 +162,7 @@ fn a_field_that_a_request_would_not_apply_is_refused_by_name() {
 #[test]
 fn a_refusal_quotes_only_a_little_of_a_large_field() {
     let (_, message) = refusal(&json!({"type": "ä".repeat(100_000)}).to_string());
-    assert!(message.len() < 300, "{} bytes", message.len());
+    assert!(message.len() < TYPES.len() + 130, "{} bytes", message.len());
 }
 
 #[test]
