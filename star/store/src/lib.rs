@@ -33,7 +33,6 @@ mod memory;
 mod migrate;
 #[cfg_attr(not(feature = "writer"), allow(dead_code, reason = "readers only read progress records"))]
 mod notes;
-#[cfg(feature = "writer")]
 mod pins;
 mod reader;
 #[cfg(feature = "writer")]
@@ -59,7 +58,6 @@ pub use forks::{OwnerProcess, forks_begun};
 pub use inspect::{ChunkState, Damage, Found, Lookup, Stat, StoreFile, Verified};
 pub use layout::{CLUSTER_BYTES_MAX, Options, STARS_MAX};
 pub use memory::SHORT_BYTES;
-#[cfg(feature = "writer")]
 pub use reader::{
     AHEAD, Answer, Batch, Candidate, Chunk, Described, Draft, Evicted, EvictedChunks, Listing, PinnedData, Place,
     Reader, Reason, Ref, let_go,
