@@ -216,7 +216,7 @@ fn a_statement_about_actions_that_cannot_apply_has_no_effect() {
         json!({"Action": ["s3:ListenNotification", "s3:HeadBucket"], "Resource": "arn:aws:s3:::b"}),
         json!({"Action": ["s3:ListenBucketNotification", "s3:GetBucketWebsite"], "Resource": "arn:aws:s3:::b/*"}),
         json!({"Action": "s3:GetBucketWebsite", "Resource": "*", "Condition": {"Bool": {"aws:ViaAWSService": true}}}),
-        json!({"Action": ["s3:GetBucketNotification", "s3:GetObject"], "Resource": "arn:aws:s3:::b"}),
+        json!({"Action": ["s3:ListenNotification", "s3:GetObject"], "Resource": "arn:aws:s3:::b"}),
         json!({"Effect": "Deny", "Action": "s3:replicate*", "Condition": {"Bool": {"aws:ViaAWSService": true}}}),
     ] {
         let policy = policy(&statement(&changes)).unwrap();
