@@ -1892,7 +1892,7 @@ impl Replica {
     fn archive_if_due(&mut self, cx: &mut Context<'_, impl Io>, is_tick: bool) {
         if cx.store.catalog(self.star).has_feeds()
             && self.archiver.is_due(cx.now, self.changes.appended_bytes(), cx.config, is_tick)
-            && self.can_delete(cx)
+            && self.leads()
             && !self.copy_shortage.exists()
             && cx.store.has_disk_room()
         {
@@ -1900,7 +1900,7 @@ impl Replica {
         }
     }
 
-    /// At the leader: starts the writes that the feeds need.
+    /// At the leader: starts the writes that the feeds need. It does so also without a lease, because it still orders other writes.
     #[cold]
     fn archive(&mut self, cx: &mut Context<'_, impl Io>) {
         let now_ms = cx.shared.wall_clock.time(cx.now, cx.config).reached_ms;
