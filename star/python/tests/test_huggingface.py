@@ -176,9 +176,12 @@ def test_simultaneous_pushes_upload_once(cluster: Cluster, name: str, tmp_path: 
     with ThreadPoolExecutor(4) as threads:
         assert len(set(threads.map(lambda _: huggingface.push(cluster.connect(), name, tmp_path), range(4)))) == 1
     store[f"{name}/end"] = b""
+    # Shards have no common order, so the last write's event may overtake others.
+    unseen = set(store.keys(f"{name}/"))
     keys: list[str] = []
-    while (key := next(changes).key) != f"{name}/end":
-        keys.append(key or "")
+    while event := changes.next(60 if unseen else 1):
+        keys.append(event.key or "")
+        unseen.discard(keys[-1])
     assert sum(key.endswith("config.json") for key in keys) == 1
 
 
