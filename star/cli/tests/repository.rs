@@ -24,6 +24,8 @@ fn command(place: &Place, args: &[&str]) -> Command {
     for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("AWS_")) {
         command.env_remove(name);
     }
+    command.env("AWS_EC2_METADATA_DISABLED", "true").env("no_proxy", "*");
+    command.env("AWS_CONFIG_FILE", "/dev/null").env("AWS_SHARED_CREDENTIALS_FILE", "/dev/null");
     command.env("STAR_REPO", "repo").env("STAR_REPO_PASSPHRASE", PASSPHRASE);
     command
 }

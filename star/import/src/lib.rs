@@ -27,7 +27,7 @@ use self::{bucket::BucketImport, report::Failure};
 pub use self::{
     report::{Error, Event, Problem, ProblemKind, Summary},
     settings::Setting,
-    source::{Credentials, Source, SourceError, SourceOptions},
+    source::{Source, SourceError},
 };
 
 /// What to import, and how.

@@ -1,9 +1,12 @@
-//! A client of other S3 servers, in path style. The import and the backup repository share it.
+//! A client of other S3 servers. The import and the backup repository share it.
 //!
 //! A [`Client`] can send only GET and HEAD. Only a [`Writer`] changes anything. Both must be used inside a tokio `LocalSet`.
 
 mod client;
+mod keys;
 pub(crate) mod pool;
+mod rate_limit;
+mod settings;
 mod upload;
 mod writer;
 
@@ -13,8 +16,11 @@ use hyper::HeaderMap;
 use percent_encoding::percent_decode_str;
 
 pub use self::{
-    client::{Client, ClientOptions, DEFAULT_REGION, Endpoint, FailedAttempt, Retries, SigningKey},
+    client::{Client, ClientOptions, DEFAULT_REGION, Endpoint, FailedAttempt, Retries},
+    keys::{KeySource, SigningKey},
     pool::Response,
+    rate_limit::RateLimit,
+    settings::{Access, AwsSettings},
     writer::{Content, Writer},
 };
 pub use crate::http::xml::Element;
@@ -45,6 +51,8 @@ pub struct Request<'a> {
     pub headers: Vec<(&'static str, String)>,
     /// Whether status 404 counts as a success.
     pub accepts_missing: bool,
+    /// Whether the client may retry it. Otherwise the caller does.
+    pub may_retry: bool,
 }
 
 impl<'a> Request<'a> {
@@ -57,6 +65,7 @@ impl<'a> Request<'a> {
             query: Vec::new(),
             headers: Vec::new(),
             accepts_missing: false,
+            may_retry: true,
         }
     }
 
@@ -92,6 +101,13 @@ pub enum RequestError {
     InvalidUrl,
     /// The key or the region cannot be put into a header.
     InvalidCredentials,
+    /// The source of temporary keys has failed.
+    NoKey {
+        /// The cause and the next step.
+        message: String,
+        /// Whether it may work later.
+        is_transient: bool,
+    },
     /// The file of certificates cannot be used.
     Certificates {
         /// The file.
@@ -137,7 +153,8 @@ impl RequestError {
     /// Returns whether the same request may succeed later.
     pub fn is_transient(&self) -> bool {
         let (status, code) = self.refusal();
-        matches!(self, Self::Unreachable { .. } | Self::Interrupted(_)) || is_transient_refusal(status, code)
+        matches!(self, Self::Unreachable { .. } | Self::Interrupted(_) | Self::NoKey { is_transient: true, .. })
+            || is_transient_refusal(status, code)
     }
 }
 

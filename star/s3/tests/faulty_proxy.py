@@ -39,10 +39,10 @@ class Exchange:
 class Proxy(ThreadingHTTPServer):
     request_queue_size = 128
 
-    def __init__(self, gateway: Gateway) -> None:
-        super().__init__(("127.0.0.1", 0), Handler)
+    def __init__(self, gateway: Gateway, address: tuple[str, int] = ("127.0.0.1", 0)) -> None:
+        super().__init__(address, Handler)
         self.gateway = gateway
-        self.endpoint = f"http://127.0.0.1:{self.server_port}"
+        self.endpoint = f"http://{address[0]}:{self.server_port}"
         self.exchanges: list[Exchange] = []
         self.change: Callable[[Exchange], None] = lambda _: None
 
@@ -87,9 +87,11 @@ class Handler(BaseHTTPRequestHandler):
 
 
 @contextmanager
-def proxy_to(gateway: Gateway, methods: tuple[str, ...] = ("GET", "HEAD")) -> Iterator[Proxy]:
+def proxy_to(
+    gateway: Gateway, methods: tuple[str, ...] = ("GET", "HEAD"), address: tuple[str, int] = ("127.0.0.1", 0)
+) -> Iterator[Proxy]:
     """Runs a proxy for the duration of a `with` block, and then checks that only `methods` went through it."""
-    with Proxy(gateway) as proxy:
+    with Proxy(gateway, address) as proxy:
         threading.Thread(target=proxy.serve_forever, args=(0.02,), daemon=True).start()
         try:
             yield proxy

@@ -18,6 +18,10 @@ pub enum RepositoryError {
     Exists(String),
     #[error("{location} is not empty: it has {name:?}. Name a new or empty place")]
     NotEmpty { location: String, name: String },
+    #[error(
+        "{0} does not return or list a test file as it was written, so no backup could be restored. Use another server or disk"
+    )]
+    Unreliable(String),
     #[error("the passphrase is not that of {0}")]
     WrongPassphrase(String),
     #[error(

@@ -15,7 +15,7 @@ use super::{
     Repository, RepositoryError, Result,
     cipher::Cipher,
     names::{HAS_TOMBSTONES, KEYS, RUNS, RunFile},
-    storage::{Storage, TEMPORARY_MARK},
+    storage::{Storage, StorageError, TEMPORARY_MARK},
 };
 
 /// The first line of a key file. It is a comment to `age`.
@@ -72,6 +72,27 @@ impl KeyFiles {
     }
 }
 
+/// Fails unless the storage returns and lists a test file as it was written. No key file exists yet, so no backup can follow.
+fn check_storage(storage: &dyn Storage) -> Result<()> {
+    const LENGTH: u64 = 100_000;
+    let name = format!("{KEYS}test{TEMPORARY_MARK}{:016x}", random_number());
+    let bytes: Bytes = (0..LENGTH / 8).flat_map(|index| xxh3_64(&index.to_le_bytes()).to_le_bytes()).collect();
+    storage.put(&name, bytes.clone())?;
+    let check = || {
+        for range in [0..2 * LENGTH, 0..10, 1000..70_000, LENGTH - 10..LENGTH] {
+            let expected = bytes.slice(range.start as usize..range.end.min(LENGTH) as usize);
+            if storage.get(&name, range)? != Some(expected) {
+                return Ok(false);
+            }
+        }
+        Ok::<_, StorageError>(storage.list_all(KEYS)?.iter().any(|file| file.name == name && file.size == LENGTH))
+    };
+    let is_correct = check();
+    // A key may lack the right to delete. A prune then removes the file.
+    storage.delete(&name).ok();
+    if is_correct? { Ok(()) } else { Err(RepositoryError::Unreliable(storage.location())) }
+}
+
 /// See [`Repository::create`].
 pub(super) fn create(storage: Arc<dyn Storage>, passphrase: &str) -> Result<Repository> {
     let location = storage.location();
@@ -89,6 +110,7 @@ pub(super) fn create(storage: Arc<dyn Storage>, passphrase: &str) -> Result<Repo
     if let Some(name) = foreign {
         return Err(RepositoryError::NotEmpty { location, name });
     }
+    check_storage(&*storage)?;
     let identity = Identity::generate();
     let mut recipient = scrypt::Recipient::new(SecretString::from(passphrase));
     recipient.set_work_factor(WORK_FACTOR);

@@ -33,8 +33,8 @@ Examples:
   star repo list --repo /mnt/backups                 show the runs
   star restore --repo /mnt/backups                   restore the latest run
 A place is a directory, https://HOST[:PORT]/BUCKET[/PREFIX], the same with http://, or s3://BUCKET[/PREFIX].
-The server of s3:// is AWS_ENDPOINT_URL_S3, or else AWS_ENDPOINT_URL, or else Amazon.
-An S3 server needs AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, and may need AWS_SESSION_TOKEN and AWS_REGION.
+The server of s3:// is AWS_ENDPOINT_URL_S3, AWS_ENDPOINT_URL, the profile's endpoint_url, or else Amazon.
+Its key comes from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, AWS_PROFILE, or a role. HTTPS_PROXY and NO_PROXY apply.
 The passphrase comes from --passphrase-file, STAR_REPO_PASSPHRASE_FILE, STAR_REPO_PASSPHRASE, or a prompt, in this order.
 Without the passphrase, nothing can be restored.";
 

@@ -14,13 +14,20 @@ use std::{
 
 use bytes::Bytes;
 use star_backup::repository::storage::{DirectoryStorage, S3Options, S3Storage, Storage, StorageError};
-use star_core::Clock;
+use star_core::{Clock, security::Secret};
+use star_s3::remote::Access;
 use star_test_support::{Place, block_on, free_addr, run_on_tmpfs, wait_until};
 
 use super::{AWS, DURABLE, Gateway, Key, key, key_in};
 
 fn options(url: &str, [key_id, secret]: Key) -> S3Options {
-    S3Options { url: url.to_owned(), key_id, secret, session_token: None, region: None, ca_file: None, on_wait: |_| {} }
+    S3Options {
+        url: url.to_owned(),
+        access: Access::with_key(key_id, Secret::new(secret)),
+        limit: None,
+        is_patient: false,
+        on_wait: |_| {},
+    }
 }
 
 fn open(address: &str, path: &str, key: Key) -> S3Storage {
@@ -159,7 +166,7 @@ fn a_bucket_keeps_the_contract() {
     {
         assert_error(S3Storage::new(options(url, key("aws"))), "its URL must be");
     }
-    assert!(!format!("{:?}", options("", key("aws"))).contains("hunter2"));
+    assert!(!format!("{:?}", options("", key("aws")).access).contains("hunter2"));
 }
 
 /// A proxy that can replace the next response by a text, after which it closes the connection.
@@ -242,10 +249,9 @@ fn a_key_that_only_adds_survives_lost_responses_and_foreign_ones_are_errors() {
         assert_eq!(names(&storage, ""), ["first", "large"]);
     }
 
-    storage.put("keys/a", "a".into()).unwrap();
     proxy.respond_next("500 Internal Server Error", "<Error><Code>InternalError</Code></Error>");
     proxy.repeat_next(8);
-    assert_eq!(storage.get("large", 0..4).unwrap(), Some(Bytes::new()), "an object that the server has lost");
+    assert_eq!(storage.get("large", 0..4).unwrap(), Some(large.slice(..4)), "an outage is no damage");
 
     proxy.respond_next("404 Not Found", "<html>no route</html>");
     assert_error(storage.get("first", 0..1), "status 404");

@@ -208,7 +208,7 @@ async fn read_source(bucket: &BucketImport<'_>, setting: Setting) -> Result<Opti
         }
         body => body?,
     };
-    let document = Document::parse(setting, &body, source.key_id())?;
+    let document = Document::parse(setting, &body, &source.key_id())?;
     match (setting, &document) {
         (Setting::Versioning, Some(_)) if Element::parse(&body).is_ok_and(|it| has_versioning_extras(&it)) => {
             let message = "Star has neither MFA delete nor excluded prefixes, so it keeps versions of all keys";
@@ -217,7 +217,7 @@ async fn read_source(bucket: &BucketImport<'_>, setting: Setting) -> Result<Opti
         (Setting::Ownership, Some(controls)) if controls.disables_acls() => bucket.may_have_acls.set(false),
         (Setting::Policy, Some(Document::Policy(text))) if source.is_minio() => return translate_policy(bucket, text),
         (Setting::Acl, None)
-            if Element::parse(&body).is_ok_and(|policy| acl::canned(&policy, source.key_id()).is_none()) =>
+            if Element::parse(&body).is_ok_and(|policy| acl::canned(&policy, &source.key_id()).is_none()) =>
         {
             bucket.report_setting(setting, ProblemKind::Unsupported, acl::NOT_CANNED);
         }

@@ -8,13 +8,13 @@ use std::{cell::Cell, path::PathBuf, rc::Rc, time::Duration};
 
 use chrono::DateTime;
 use hyper::{HeaderMap, StatusCode};
-use star_core::{Clock, bounded::json, security::Secret};
+use star_core::{Clock, bounded::json};
 pub(crate) use star_s3::remote::header;
 use star_s3::{
     import::Version,
     remote::{
-        self, Client, ClientOptions, DEFAULT_REGION, Element, Endpoint, FailedAttempt, Method, Request, RequestError,
-        Response, SigningKey, expect_root, is_transient_refusal,
+        self, Access, Client, ClientOptions, Element, Endpoint, FailedAttempt, Method, Request, RequestError, Response,
+        expect_root, is_transient_refusal,
     },
 };
 
@@ -35,37 +35,7 @@ pub(crate) const NULL_ID: &str = "null";
 /// The owner of all buckets in `MinIO`.
 const MINIO_OWNER: &str = "02d6176db174dc93cb1b899f7c6078f08654445fe8cf1b6ce98d8855f66bdbf4";
 
-/// A key of the source.
-#[derive(Clone, Debug)]
-pub struct Credentials {
-    key: SigningKey,
-}
-
-impl Credentials {
-    /// Creates a key. A temporary one has a session token.
-    pub fn new(id: String, secret: Secret, session_token: Option<Secret>) -> Self {
-        Self { key: SigningKey { id, secret, session_token } }
-    }
-}
-
-/// How to reach a source.
-#[derive(Clone, Debug)]
-pub struct SourceOptions {
-    /// The region of the first request. The source may name another one.
-    pub region: String,
-    /// A PEM file with CAs to trust beside the system's, or with the server's own certificate.
-    pub ca_file: Option<PathBuf>,
-    /// How long the source may be silent during a request.
-    pub timeout: Duration,
-}
-
-impl Default for SourceOptions {
-    fn default() -> Self {
-        Self { region: DEFAULT_REGION.to_owned(), ca_file: None, timeout: Duration::from_secs(60) }
-    }
-}
-
-/// An S3 server that is only read, in path style.
+/// An S3 server that is only read.
 pub struct Source {
     client: Client,
     product: Rc<Cell<Product>>,
@@ -107,14 +77,16 @@ pub(crate) fn parse_xml(body: &[u8]) -> Result<Element> {
 
 impl Source {
     /// Prepares a client of the server at `url`, such as `https://minio.example.com:9000`. It does not connect yet.
-    pub fn new(url: &str, credentials: Credentials, options: SourceOptions) -> Result<Self> {
-        let endpoint = Endpoint::new(url, options.ca_file.as_deref())?;
+    ///
+    /// The source may be silent for `timeout` during a request.
+    pub fn new(url: &str, access: Access, timeout: Duration) -> Result<Self> {
+        let endpoint = Endpoint::new(url, access.ca_file.as_deref())?;
         let product = Rc::new(Cell::new(Product::Unknown));
         let seen = Rc::clone(&product);
         let options = ClientOptions {
-            key: credentials.key,
-            region: options.region,
-            timeout: options.timeout,
+            access,
+            limit: None,
+            timeout,
             user_agent: concat!("star-import/", env!("CARGO_PKG_VERSION")),
             may_retry: Box::new(may_retry),
             on_response: Box::new(move |headers| seen.set(Product::shown_by(headers).unwrap_or(seen.get()))),
@@ -126,7 +98,7 @@ impl Source {
         self.client.address()
     }
 
-    pub(crate) fn key_id(&self) -> &str {
+    pub(crate) fn key_id(&self) -> String {
         self.client.key_id()
     }
 
@@ -277,6 +249,9 @@ pub enum SourceError {
     /// The key or the region cannot be put into a header.
     #[error("the source's key id, session token or region has characters that a header cannot have")]
     InvalidCredentials,
+    /// The source of temporary keys has failed.
+    #[error("{0}")]
+    NoKey(String),
     /// The file of certificates cannot be used.
     #[error("cannot read certificates from {}: {reason}", path.display())]
     Certificates {
@@ -319,6 +294,7 @@ impl From<RequestError> for SourceError {
         match error {
             RequestError::InvalidUrl => Self::InvalidUrl,
             RequestError::InvalidCredentials => Self::InvalidCredentials,
+            RequestError::NoKey { message, .. } => Self::NoKey(message),
             RequestError::Certificates { path, reason } => Self::Certificates { path, reason },
             RequestError::Unreachable { address, reason } => Self::Unreachable { address, reason },
             RequestError::Tls(reason) => Self::Tls(reason),
@@ -340,7 +316,7 @@ impl SourceError {
 
     /// Returns whether all further requests would fail too.
     pub(crate) fn is_fatal(&self) -> bool {
-        matches!(self, Self::Unreachable { .. } | Self::Tls(_) | Self::InvalidCredentials)
+        matches!(self, Self::Unreachable { .. } | Self::Tls(_) | Self::InvalidCredentials | Self::NoKey(_))
             || ["InvalidAccessKeyId", "ExpiredToken", "RequestTimeTooSkewed"].contains(&self.refusal().1)
     }
 

@@ -94,7 +94,7 @@ impl SourceObject<'_> {
 
     /// Returns `None` for an ACL that equals no canned one.
     pub(crate) async fn canned_acl(&self) -> Result<Option<&'static str>> {
-        Ok(acl::canned(&self.document("acl").await?, self.source.key_id()))
+        Ok(acl::canned(&self.document("acl").await?, &self.source.key_id()))
     }
 
     async fn document(&self, subresource: &'static str) -> Result<Element> {

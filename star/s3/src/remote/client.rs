@@ -1,19 +1,22 @@
 //! Signs and sends requests. It retries with exponential backoff, and follows a bucket into its region.
 
-use std::{cell::RefCell, collections::BTreeMap, path::Path, time::Duration};
+use std::{
+    cell::{Cell, RefCell},
+    collections::BTreeMap,
+    net::IpAddr,
+    path::Path,
+    time::Duration,
+};
 
 use bytes::Bytes;
 use hyper::{HeaderMap, Uri, http::uri::Authority};
-use star_core::{
-    Clock,
-    security::{Rights, Secret},
-    session::random_number,
-};
+use star_core::{Clock, security::Rights, session::random_number};
 use tokio::time::{Instant, sleep};
 use tokio_rustls::TlsConnector;
 
 use super::{
-    Element, Method, Request, RequestError, Response, Result, header,
+    Access, Element, Method, RateLimit, Request, RequestError, Response, Result, SigningKey, header,
+    keys::KeyCache,
     pool::{self, Pool},
 };
 use crate::{
@@ -24,6 +27,9 @@ use crate::{
 
 /// The region of most servers, and Amazon's first.
 pub const DEFAULT_REGION: &str = "us-east-1";
+/// The error codes with which servers demand the bucket in the host name.
+const VIRTUAL_HOST_DEMANDS: [&str; 4] =
+    ["SecondLevelDomainForbidden", "PathStyleDomainForbidden", "VirtualHostDomainRequired", "InvalidPathAccess"];
 
 /// A server's address, and the certificates that are trusted for it.
 #[derive(Clone)]
@@ -51,7 +57,7 @@ impl Endpoint {
     }
 
     /// Returns the region in a host name of Amazon.
-    pub fn region(&self) -> Option<&str> {
+    fn region(&self) -> Option<&str> {
         self.host.host().strip_prefix("s3.")?.strip_suffix(".amazonaws.com")?.rsplit('.').next()
     }
 
@@ -68,23 +74,12 @@ impl Endpoint {
     }
 }
 
-/// A key of another server. A temporary one has a session token.
-#[derive(Clone, Debug)]
-pub struct SigningKey {
-    /// The access key.
-    pub id: String,
-    /// The secret key.
-    pub secret: Secret,
-    /// The token of a temporary key.
-    pub session_token: Option<Secret>,
-}
-
 /// How a client behaves.
 pub struct ClientOptions {
-    /// The key that signs requests.
-    pub key: SigningKey,
-    /// The region of the first request. The server may name another one.
-    pub region: String,
+    /// The key, the region and the route.
+    pub access: Access,
+    /// The limit on the bodies of all requests and responses.
+    pub limit: Option<RateLimit>,
     /// How long a request may make no progress.
     pub timeout: Duration,
     /// The value of the header `User-Agent`.
@@ -100,6 +95,9 @@ pub struct Client {
     pub(super) endpoint: Endpoint,
     pub(super) options: ClientOptions,
     pub(super) pool: Pool,
+    keys: KeyCache,
+    is_virtual_hosted: Cell<bool>,
+    first_region: String,
     /// The regions that the server has named, by bucket.
     regions: RefCell<BTreeMap<String, String>>,
 }
@@ -111,8 +109,20 @@ fn is_region(name: &str) -> bool {
 impl Client {
     /// Prepares a client. It does not connect yet.
     pub fn new(endpoint: Endpoint, options: ClientOptions) -> Self {
-        let pool = Pool::new(endpoint.tls.clone(), options.timeout);
-        Self { endpoint, options, pool, regions: RefCell::default() }
+        let mut pool = Pool::new(endpoint.tls.clone(), options.timeout);
+        pool.proxies.clone_from(&options.access.proxies);
+        pool.limit.clone_from(&options.limit);
+        let first_region = options.access.region.as_deref().or(endpoint.region()).unwrap_or(DEFAULT_REGION).to_owned();
+        let is_virtual_hosted = Cell::new(options.access.is_virtual_hosted);
+        Self {
+            endpoint,
+            options,
+            pool,
+            keys: KeyCache::default(),
+            is_virtual_hosted,
+            first_region,
+            regions: RefCell::default(),
+        }
     }
 
     /// Returns the server's host and port.
@@ -120,9 +130,9 @@ impl Client {
         self.endpoint.host.as_str()
     }
 
-    /// Returns the id of its key.
-    pub fn key_id(&self) -> &str {
-        &self.options.key.id
+    /// Returns the id of the key that has signed the latest request.
+    pub fn key_id(&self) -> String {
+        self.keys.id()
     }
 
     /// Returns the body of a successful response, which must be no larger than a document.
@@ -130,7 +140,7 @@ impl Client {
         let mut retries = Retries::default();
         loop {
             match self.send(request).await?.read_all().await {
-                Err(error) => retries.wait(self, error).await?,
+                Err(error) if request.may_retry => retries.wait(self, error).await?,
                 body => return body,
             }
         }
@@ -146,7 +156,7 @@ impl Client {
     }
 
     pub(super) fn region_of(&self, bucket: &str) -> String {
-        self.regions.borrow().get(bucket).unwrap_or(&self.options.region).clone()
+        self.regions.borrow().get(bucket).unwrap_or(&self.first_region).clone()
     }
 
     /// Like [`Self::send`], with a body, and with `method` in place of the request's.
@@ -158,12 +168,15 @@ impl Client {
     ) -> Result<Response> {
         let mut retries = Retries::default();
         let mut may_move = true;
+        let mut may_renew = true;
         loop {
             let region = self.region_of(request.bucket);
+            let was_virtual_hosted = self.is_virtual_hosted.get();
             let mut response = match Box::pin(self.send_once(method, request, content, &region)).await {
                 Ok(response) if response.status.is_success() => return Ok(response),
                 Ok(response) if response.status == 404 && request.accepts_missing => return Ok(response),
                 Ok(response) => response,
+                Err(error) if !request.may_retry => return Err(error),
                 Err(error) => {
                     retries.wait(self, error).await?;
                     continue;
@@ -181,11 +194,41 @@ impl Client {
             }
             let text = |name| body.text_of(name).unwrap_or_default().chars().take(500).collect::<String>();
             let (code, mut message) = (text("Code"), text("Message"));
+            if !was_virtual_hosted && VIRTUAL_HOST_DEMANDS.contains(&&*code) {
+                self.is_virtual_hosted.set(true);
+                continue;
+            }
+            // The clocks may differ, or the request may have waited.
+            if code == "ExpiredToken" && std::mem::take(&mut may_renew) {
+                self.keys.expire();
+                continue;
+            }
             if code.is_empty() && message.is_empty() && !bytes.is_ok_and(|bytes| bytes.trim_ascii().is_empty()) {
                 message.push_str("the body is no error of S3");
             }
-            retries.wait(self, RequestError::Refused { status, code, message }).await?;
+            let error = RequestError::Refused { status, code, message };
+            if !request.may_retry {
+                return Err(error);
+            }
+            retries.wait(self, error).await?;
         }
+    }
+
+    /// Returns the host and the path of a request. An IP address has no subdomains, and a host name has no capitals.
+    fn locate<'a>(&self, request: &'a Request<'_>, region: &str) -> (Authority, &'a str) {
+        let host = self.endpoint.host_in(region, &self.first_region);
+        let bucket = request.bucket;
+        let fits = bucket.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'.'))
+            && host.host().trim_matches(['[', ']']).parse::<IpAddr>().is_err();
+        if self.is_virtual_hosted.get()
+            && fits
+            && let Some(("", path)) = request.path[1..].split_once(bucket).filter(|_| !bucket.is_empty())
+            && (path.is_empty() || path.starts_with('/'))
+            && let Ok(host) = format!("{bucket}.{host}").parse()
+        {
+            return (host, if path.is_empty() { "/" } else { path });
+        }
+        (host, &request.path)
     }
 
     async fn send_once(
@@ -195,16 +238,16 @@ impl Client {
         content: &Bytes,
         region: &str,
     ) -> Result<Response> {
-        let host = self.endpoint.host_in(region, &self.options.region);
-        let path = encode_path(&request.path).into_owned();
+        let (host, path) = self.locate(request, region);
+        let path = encode_path(path).into_owned();
         let query = encode_query(request.query.iter().map(|(name, value)| (*name, value.as_str())));
-        let SigningKey { id, secret, session_token } = &self.options.key;
+        let SigningKey { id, secret, session_token } = self.keys.get(&self.options.access).await?;
         let mut headers = request.headers.clone();
         headers.push(("host", host.to_string()));
         headers.push(("accept-encoding", "identity".to_owned()));
         headers.push(("user-agent", self.options.user_agent.to_owned()));
         headers.extend(session_token.iter().map(|token| ("x-amz-security-token", token.expose().to_owned())));
-        let key = AccessKey::new(id.clone(), secret.clone(), Rights::default());
+        let key = AccessKey::new(id, secret, Rights::default());
         sign_headers(&key, [method.as_str(), &path, &query], region, Clock.unix_ms(), &mut headers);
         let target = if query.is_empty() { path } else { format!("{path}?{query}") };
         let response = self.pool.send(method, &host, &target, &headers, content.clone()).await?;
@@ -238,6 +281,11 @@ pub struct Retries {
 }
 
 impl Retries {
+    /// Returns the time since the first attempt has failed.
+    pub fn elapsed(&self) -> Duration {
+        self.first_failure.map_or_default(|time| time.elapsed())
+    }
+
     /// Waits before the next attempt, or returns the error.
     pub async fn wait(&mut self, client: &Client, error: RequestError) -> Result<()> {
         self.count += 1;

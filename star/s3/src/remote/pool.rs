@@ -2,8 +2,9 @@
 
 use std::{
     cell::{Cell, RefCell},
+    error,
     fmt::Display,
-    io,
+    io, iter,
     path::Path,
     rc::Rc,
     sync::Arc,
@@ -13,12 +14,18 @@ use std::{
 use bytes::Bytes;
 use http_body_util::BodyExt;
 use hyper::{
-    HeaderMap, Method, Request, StatusCode,
+    HeaderMap, Method, Request, StatusCode, Uri,
     body::{Body, Incoming},
     client::conn::http1,
     http::uri::Authority,
 };
-use hyper_util::rt::TokioIo;
+use hyper_util::{
+    client::{
+        legacy::connect::{HttpConnector, proxy::Tunnel},
+        proxy::matcher::{Intercept, Matcher},
+    },
+    rt::TokioIo,
+};
 use rustls::{
     ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
     client::{
@@ -31,15 +38,17 @@ use socket2::SockRef;
 use star_core::bounded;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
-    net::TcpStream,
     task::AbortHandle,
-    time::timeout,
+    time::{sleep, timeout},
 };
 use tokio_rustls::TlsConnector;
+use tower_service::Service;
 
-use super::{RequestError, upload::Upload};
+use super::{RateLimit, RequestError, upload::Upload};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time after which a name's next address is tried too, as RFC 8305 recommends.
+const NEXT_ADDRESS_AFTER: Duration = Duration::from_millis(250);
 const HEADERS_MAX: usize = 1024;
 /// A page of 1,000 keys of 1,024 escaped bytes takes a quarter of it.
 const DOCUMENT_BYTES_MAX: usize = 16 << 20;
@@ -66,6 +75,8 @@ pub(crate) struct Pool {
     /// How long a request may make no progress.
     timeout: Duration,
     idle: Idle,
+    pub(super) proxies: Option<Arc<Matcher>>,
+    pub(super) limit: Option<RateLimit>,
     pub(super) has_connected: Cell<bool>,
     pub(super) has_responded: Cell<bool>,
 }
@@ -80,7 +91,15 @@ fn silent(duration: Duration) -> RequestError {
 
 impl Pool {
     pub(crate) fn new(tls: Option<TlsConnector>, timeout: Duration) -> Self {
-        Self { tls, timeout, idle: Idle::default(), has_connected: Cell::new(false), has_responded: Cell::new(false) }
+        Self {
+            tls,
+            timeout,
+            idle: Idle::default(),
+            proxies: None,
+            limit: None,
+            has_connected: Cell::new(false),
+            has_responded: Cell::new(false),
+        }
     }
 
     pub(crate) async fn send(
@@ -91,13 +110,21 @@ impl Pool {
         headers: &[(&'static str, String)],
         content: Bytes,
     ) -> Result<Response, RequestError> {
-        let builder = Request::builder().method(method).uri(target);
+        let scheme = if self.tls.is_some() { "https" } else { "http" };
+        let origin: Uri = format!("{scheme}://{host}").parse().map_err(|_| RequestError::InvalidUrl)?;
+        let proxy = self.proxies.as_ref().and_then(|proxies| proxies.intercept(&origin));
+        let mut builder = Request::builder().method(method).uri(target);
+        // With TLS, the proxy sees only the request for a tunnel.
+        if let Some(proxy) = proxy.as_ref().filter(|_| self.tls.is_none()) {
+            builder = builder.uri(format!("http://{host}{target}"));
+            builder = proxy.basic_auth().into_iter().fold(builder, |it, login| it.header("proxy-authorization", login));
+        }
         let builder = headers.iter().fold(builder, |builder, (name, value)| builder.header(*name, value));
         let has_content = !content.is_empty();
-        let upload = Upload::new(content);
+        let upload = Upload::new(content, self.limit.clone());
         let progress = upload.progress.clone();
         let request = builder.body(upload).map_err(|_| RequestError::InvalidCredentials)?;
-        let mut connection = self.take(host).await?;
+        let mut connection = self.take(host, origin, proxy).await?;
         progress.record();
         let Some(sent) = progress.timeout(self.timeout, connection.sender.send_request(request)).await else {
             // A firewall that has dropped this connection has probably dropped the idle ones too.
@@ -114,12 +141,13 @@ impl Pool {
             has_ended: body.is_end_stream(),
             body,
             timeout: self.timeout,
+            limit: self.limit.clone(),
             connection: Some(connection),
             idle: Rc::clone(&self.idle),
         })
     }
 
-    async fn take(&self, host: &Authority) -> Result<Connection, RequestError> {
+    async fn take(&self, host: &Authority, origin: Uri, proxy: Option<Intercept>) -> Result<Connection, RequestError> {
         let pop = || self.idle.borrow_mut().pop();
         while let Some(mut connection) = pop() {
             if connection.host == *host
@@ -128,26 +156,39 @@ impl Pool {
                 return Ok(connection);
             }
         }
-        let connected = timeout(CONNECT_TIMEOUT, Box::pin(self.connect(host))).await;
-        let connection =
-            connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())).map_err(|error| {
-                match error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
-                    Some(error) => RequestError::Tls(error.to_string()),
-                    None => RequestError::Unreachable { address: host.to_string(), reason: error.to_string() },
-                }
-            })?;
+        let connected = timeout(CONNECT_TIMEOUT, Box::pin(self.connect(host, origin, proxy.as_ref()))).await;
+        let connection = connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())).map_err(|error| {
+            if let Some(error) = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
+                return RequestError::Tls(error.to_string());
+            }
+            let cause = iter::successors(Some::<&dyn error::Error>(&error), |error| error.source()).last();
+            let route = proxy.map_or_default(|proxy| format!(" through the proxy {}", proxy.uri()));
+            RequestError::Unreachable {
+                address: format!("{host}{route}"),
+                reason: cause.map_or_default(ToString::to_string),
+            }
+        })?;
         self.has_connected.set(true);
         Ok(connection)
     }
 
-    async fn connect(&self, host: &Authority) -> io::Result<Connection> {
-        let name = host.host().trim_matches(['[', ']']);
-        let port = host.port_u16().unwrap_or(if self.tls.is_some() { 443 } else { 80 });
-        let socket = TcpStream::connect((name, port)).await?;
+    async fn connect(&self, host: &Authority, origin: Uri, proxy: Option<&Intercept>) -> io::Result<Connection> {
+        let mut direct = HttpConnector::new();
+        direct.enforce_http(false);
+        direct.set_connection_attempt_delay(Some(NEXT_ADDRESS_AFTER));
+        let socket = match proxy {
+            Some(proxy) if self.tls.is_some() => {
+                let tunnel = Tunnel::new(proxy.uri().clone(), direct);
+                let mut tunnel = proxy.basic_auth().cloned().into_iter().fold(tunnel, Tunnel::with_auth);
+                tunnel.call(origin).await.map_err(io::Error::other)?
+            }
+            _ => direct.call(proxy.map_or(origin, |proxy| proxy.uri().clone())).await.map_err(io::Error::other)?,
+        };
+        let socket = socket.into_inner();
         socket.set_nodelay(true)?;
         let _ = SockRef::from(&socket).set_tcp_notsent_lowat(UNSENT_BYTES_MAX);
         let Some(tls) = &self.tls else { return handshake(host, socket).await };
-        let name = ServerName::try_from(name.to_owned()).map_err(io::Error::other)?;
+        let name = ServerName::try_from(host.host().trim_matches(['[', ']']).to_owned()).map_err(io::Error::other)?;
         handshake(host, tls.connect(name, socket).await?).await
     }
 }
@@ -168,6 +209,7 @@ pub struct Response {
     has_ended: bool,
     is_reusable: bool,
     timeout: Duration,
+    limit: Option<RateLimit>,
     connection: Option<Connection>,
     idle: Idle,
 }
@@ -178,7 +220,11 @@ impl Response {
         let frame = timeout(self.timeout, self.body.frame()).await.map_err(|_| silent(self.timeout))?;
         let frame = frame.transpose().map_err(interrupted)?;
         self.has_ended = frame.is_none();
-        Ok(frame.map(|frame| frame.into_data().unwrap_or_default()))
+        let piece = frame.map(|frame| frame.into_data().unwrap_or_default());
+        if let Some((limit, piece)) = self.limit.as_ref().zip(piece.as_ref()) {
+            sleep(limit.reserve(piece.len())).await;
+        }
+        Ok(piece)
     }
 
     /// Returns the rest of the body, which must be no larger than a document.

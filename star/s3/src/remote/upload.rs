@@ -5,13 +5,15 @@ use std::{
     convert::Infallible,
     pin::{Pin, pin},
     rc::Rc,
-    task::{Context, Poll},
+    task::{Context, Poll, ready},
     time::Duration,
 };
 
 use bytes::Bytes;
 use hyper::body::{Body, Frame, SizeHint};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, Sleep, sleep, timeout_at};
+
+use super::RateLimit;
 
 /// Hyper asks for the next piece only when its buffer has space.
 const PIECE_BYTES: usize = 64 << 10;
@@ -43,12 +45,15 @@ impl Progress {
 
 pub(super) struct Upload {
     rest: Bytes,
+    limit: Option<RateLimit>,
+    /// The wait before the next piece.
+    pause: Option<Pin<Box<Sleep>>>,
     pub(super) progress: Progress,
 }
 
 impl Upload {
-    pub(super) fn new(bytes: Bytes) -> Self {
-        Self { rest: bytes, progress: Progress(Rc::new(Cell::new(Instant::now()))) }
+    pub(super) fn new(bytes: Bytes, limit: Option<RateLimit>) -> Self {
+        Self { rest: bytes, limit, pause: None, progress: Progress(Rc::new(Cell::new(Instant::now()))) }
     }
 }
 
@@ -56,9 +61,16 @@ impl Body for Upload {
     type Data = Bytes;
     type Error = Infallible;
 
-    fn poll_frame(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
         self.progress.record();
         let length = self.rest.len().min(PIECE_BYTES);
+        if let Some(limit) = self.limit.clone() {
+            ready!(self.pause.get_or_insert_with(|| Box::pin(sleep(limit.reserve(length)))).as_mut().poll(context));
+            self.pause = None;
+        }
         Poll::Ready((length > 0).then(|| Ok(Frame::data(self.rest.split_to(length)))))
     }
 
@@ -74,14 +86,13 @@ impl Body for Upload {
 #[cfg(test)]
 mod tests {
     use http_body_util::BodyExt;
-    use tokio::time::sleep;
 
     use super::*;
 
     #[tokio::test(start_paused = true)]
     async fn only_a_stalled_upload_times_out() {
         for (pause_s, expected) in [(59, Some(10)), (61, None)] {
-            let mut upload = Upload::new(vec![0; 10 * PIECE_BYTES].into());
+            let mut upload = Upload::new(vec![0; 10 * PIECE_BYTES].into(), None);
             let progress = upload.progress.clone();
             let send = async {
                 let mut pieces = 0;

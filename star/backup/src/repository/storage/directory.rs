@@ -1,16 +1,20 @@
 //! A repository in a directory.
 
 use std::{
-    fs::{self, DirBuilder, File, Metadata, OpenOptions},
+    fs::{self, DirBuilder, File, Metadata},
     io::{self, ErrorKind},
     ops::Range,
-    os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt},
+    os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, fchown},
     path::{Path, PathBuf},
 };
 
 use bytes::Bytes;
-use rustix::io::Errno;
+use rustix::{
+    fs::{AtFlags, Mode, OFlags, open, openat, statat},
+    io::Errno,
+};
 use star_core::{durable_file, session::random_number};
+use star_s3::remote::RateLimit;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{FileInfo, Storage, StorageError, TEMPORARY_MARK};
@@ -25,6 +29,7 @@ const DEPTH_MAX: usize = 8;
 #[derive(Clone, Debug)]
 pub struct DirectoryStorage {
     root: PathBuf,
+    limit: Option<RateLimit>,
 }
 
 fn failure(action: &str, path: &Path, error: &io::Error) -> StorageError {
@@ -55,19 +60,50 @@ fn sync_parent(path: &Path) -> io::Result<()> {
     }
 }
 
-/// Creates a directory and its missing parents, durably.
-fn create_directories(path: &Path) -> io::Result<()> {
+/// Gives a new entry the owner of `parent`, which is relative to the open `base`. Otherwise root would lock that owner out.
+///
+/// Both are open, so no symbolic link can redirect this to another user's files.
+fn inherit_owner(entry: &File, base: &File, parent: &str) -> io::Result<()> {
+    let parent = statat(base, parent, AtFlags::empty())?;
+    if parent.st_uid != entry.metadata()?.uid() {
+        // Only root may give a file away, and some file systems have no owners.
+        fchown(entry, Some(parent.st_uid), Some(parent.st_gid)).ok();
+    }
+    Ok(())
+}
+
+/// Creates a directory and its missing parents, durably. Those below `root` get its owner.
+fn create_directories(path: &Path, root: &Path) -> io::Result<()> {
     let missing: Vec<_> = path.ancestors().take_while(|it| !it.as_os_str().is_empty() && !it.exists()).collect();
     DirBuilder::new().recursive(true).mode(0o700).create(path)?;
-    missing.into_iter().try_for_each(sync_parent)
+    for created in missing.into_iter().rev() {
+        if !root.starts_with(created) {
+            let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+            let directory = File::from(open(created, flags, Mode::empty())?);
+            inherit_owner(&directory, &directory, "..")?;
+        }
+        sync_parent(created)?;
+    }
+    Ok(())
+}
+
+/// Creates a file that must not exist.
+fn create(path: &Path) -> io::Result<File> {
+    let directory = File::open(path.with_file_name("."))?;
+    let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
+    // The mode is set at the creation, because some file systems refuse to change it.
+    let file = File::from(openat(&directory, path.file_name().unwrap_or_default(), flags, Mode::RUSR | Mode::WUSR)?);
+    inherit_owner(&file, &directory, ".")?;
+    Ok(file)
 }
 
 fn write_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    // The mode is set at the creation, because some file systems refuse to change it.
-    let create = |path: &Path| OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(path);
     if bytes.is_empty() {
         // An empty file is complete at once, and a rename may need space.
-        return create(path)?.sync_all();
+        return match create(path) {
+            Err(error) if error.kind() == ErrorKind::AlreadyExists => File::open(path)?.sync_all(),
+            file => file?.sync_all(),
+        };
     }
     let mut temporary = path.as_os_str().to_owned();
     temporary.push(format!("{TEMPORARY_MARK}{:016x}", random_number()));
@@ -150,7 +186,20 @@ fn walk(
 impl DirectoryStorage {
     /// Names the directory, and touches nothing. The first key file creates it.
     pub fn new(path: impl Into<PathBuf>) -> Self {
-        Self { root: path.into() }
+        Self { root: path.into(), limit: None }
+    }
+
+    /// Limits the rate of reads and writes. Each is followed by a pause, so the limit holds on average.
+    #[must_use]
+    pub fn with_limit(self, limit: Option<RateLimit>) -> Self {
+        Self { limit, ..self }
+    }
+
+    #[allow(clippy::disallowed_methods, reason = "all calls of a storage block")]
+    fn pause_for(&self, bytes: usize) {
+        if let Some(limit) = &self.limit {
+            std::thread::sleep(limit.reserve(bytes));
+        }
     }
 
     fn path_of(&self, name: &str) -> Result<PathBuf, StorageError> {
@@ -163,14 +212,16 @@ impl DirectoryStorage {
     fn prepare_directory(&self, name: &str, directory: &Path) -> io::Result<()> {
         if name.starts_with(KEYS) {
             // Markers must be writable on a full disk, where no directory can be created.
-            [RUNS, FINISHED, DAMAGE].iter().try_for_each(|folder| create_directories(&self.root.join(folder)))?;
+            [RUNS, FINISHED, DAMAGE]
+                .iter()
+                .try_for_each(|folder| create_directories(&self.root.join(folder), &self.root))?;
         } else if directory.is_dir() {
             return Ok(());
         } else if if_found(fs::read_dir(&self.root))?.is_none_or(|mut entries| entries.next().is_none()) {
             // The files would fill the disk below a mount point.
             return Err(io::Error::other("the repository's directory is missing or empty"));
         }
-        create_directories(directory)
+        create_directories(directory, &self.root)
     }
 }
 
@@ -187,7 +238,7 @@ impl Storage for DirectoryStorage {
             // Another writer may have created one of the directories, and not synced it yet.
             path.ancestors().take(name.split('/').count()).try_for_each(sync_parent)
         };
-        write().map_err(|error| failure("write", &path, &error))
+        write().map(|()| self.pause_for(bytes.len())).map_err(|error| failure("write", &path, &error))
     }
 
     fn get(&self, name: &str, range: Range<u64>) -> Result<Option<Bytes>, StorageError> {
@@ -197,7 +248,8 @@ impl Storage for DirectoryStorage {
             Err(error) if error.kind() == ErrorKind::StaleNetworkFileHandle => read_file(&path, &range),
             result => result,
         };
-        if_found(bytes.map(Bytes::from)).map_err(|error| failure("read", &path, &error))
+        if_found(bytes.inspect(|bytes| self.pause_for(bytes.len())).map(Bytes::from))
+            .map_err(|error| failure("read", &path, &error))
     }
 
     fn list(&self, prefix: &str, visit: &mut dyn FnMut(FileInfo) -> bool) -> Result<(), StorageError> {

@@ -4,18 +4,24 @@
 //!
 //! A doubtful page of `ListObjectsV2` is an error, because a prune trusts a listing to be complete.
 
+mod download;
+
 use std::{
-    cell::Cell, collections::BTreeSet, fmt, io, ops::Range, path::PathBuf, rc::Rc, sync::mpsc::sync_channel, thread,
+    cell::Cell,
+    io,
+    ops::Range,
+    rc::Rc,
+    sync::{Arc, mpsc::sync_channel},
+    thread,
     time::Duration,
 };
 
 use bytes::Bytes;
 use chrono::DateTime;
-use parking_lot::Mutex;
-use star_core::{Clock, Time, security::Secret};
+use star_core::{Clock, Time};
 use star_s3::remote::{
-    Client, ClientOptions, Content, DEFAULT_REGION, Element, Endpoint, FailedAttempt, Request, RequestError, Response,
-    Retries, SigningKey, Writer, decode_key, expect_root, header, is_true, parse_xml,
+    Access, Client, ClientOptions, Content, Element, Endpoint, FailedAttempt, RateLimit, Request, RequestError,
+    Retries, Writer, decode_key, expect_root, is_true, parse_xml,
 };
 use tokio::{
     runtime,
@@ -24,35 +30,25 @@ use tokio::{
 };
 use xxhash_rust::xxh3::xxh3_64;
 
+use self::download::Downloader;
 use super::{FileInfo, Storage, StorageError};
-use crate::repository::names::KEYS;
 
 /// How long a request may make no progress.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Where a repository is, and the key for it.
+/// Where a repository is, and how to reach it. It has no `Debug`, because a mistyped URL may contain a secret.
 #[derive(Clone)]
 pub struct S3Options {
     /// `http://HOST[:PORT]/BUCKET[/PREFIX]`, or the same with `https`. The prefix is not percent-encoded.
     pub url: String,
-    /// The id of the access key.
-    pub key_id: String,
-    /// The secret of the access key.
-    pub secret: String,
-    /// The token of a temporary key.
-    pub session_token: Option<String>,
-    /// The region of the first request. The server may name another one.
-    pub region: Option<String>,
-    /// A PEM file with CAs to trust beside the system's, or with the server's own certificate.
-    pub ca_file: Option<PathBuf>,
+    /// The key, the region and the route.
+    pub access: Access,
+    /// The limit on all transfers.
+    pub limit: Option<RateLimit>,
+    /// Whether it also waits for a server that has not responded yet, and while something else responds in the server's place.
+    pub is_patient: bool,
     /// Gets a message while requests fail and are repeated.
     pub on_wait: fn(&str),
-}
-
-impl fmt::Debug for S3Options {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("S3Options").field("url", &self.url).field("key_id", &self.key_id).finish_non_exhaustive()
-    }
 }
 
 /// The objects below a prefix of a bucket. Only [`Storage::delete`] needs more than the rights to list, read and add.
@@ -63,8 +59,7 @@ pub struct S3Storage {
     /// Empty, or with a slash at its end.
     prefix: String,
     worker: Worker,
-    /// The files whose reads kept failing while others worked. They read as empty, which counts as damage.
-    unreadable: Mutex<BTreeSet<String>>,
+    downloader: Arc<Downloader>,
 }
 
 /// Returns the server's URL, the bucket, and the prefix without its last slash.
@@ -79,21 +74,17 @@ fn split_url(url: &str) -> Option<[&str; 3]> {
 impl S3Storage {
     /// Prepares a client. It does not connect yet.
     pub fn new(options: S3Options) -> Result<Self, StorageError> {
-        let S3Options { url, key_id, secret, session_token, region, ca_file, on_wait } = options;
+        let S3Options { url, access, limit, is_patient, on_wait } = options;
         // An invalid URL may contain a secret.
         let invalid = |error| StorageError(format!("cannot use the repository: {}", explain_failure(&error)));
         let location = url.trim_end_matches('/');
         let [server, bucket, prefix] = split_url(location).ok_or(RequestError::InvalidUrl).map_err(invalid)?;
-        let endpoint = Endpoint::new(server, ca_file.as_deref()).map_err(invalid)?;
-        let region = region.filter(|region| !region.is_empty());
-        let region = region.unwrap_or_else(|| endpoint.region().unwrap_or(DEFAULT_REGION).to_owned());
-        let session_token = session_token.filter(|token| !token.is_empty()).map(Secret::new);
-        let key = SigningKey { id: key_id, secret: Secret::new(secret), session_token };
-        let may_retry = retry_rule(location.to_owned(), on_wait);
+        let endpoint = Endpoint::new(server, access.ca_file.as_deref()).map_err(invalid)?;
+        let may_retry = retry_rule(location.to_owned(), is_patient, on_wait);
         let worker = Worker::start(move || {
             let options = ClientOptions {
-                key,
-                region,
+                access,
+                limit,
                 timeout: TIMEOUT,
                 user_agent: concat!("star-backup/", env!("CARGO_PKG_VERSION")),
                 may_retry: Box::new(may_retry),
@@ -101,11 +92,12 @@ impl S3Storage {
             };
             Writer { client: Client::new(endpoint, options) }
         });
+        let prefix = if prefix.is_empty() { String::new() } else { format!("{prefix}/") };
         Ok(Self {
             location: location.to_owned(),
             bucket: bucket.to_owned(),
-            unreadable: Mutex::default(),
-            prefix: if prefix.is_empty() { String::new() } else { format!("{prefix}/") },
+            downloader: Arc::new(Downloader::new(bucket, &prefix)),
+            prefix,
             worker: worker.map_err(|error| StorageError(format!("cannot start a thread for {location}: {error}")))?,
         })
     }
@@ -138,27 +130,22 @@ impl S3Storage {
     }
 
     fn page(&self, prefix: &str, token: Option<&str>) -> Result<Page, RequestError> {
-        let sent_token = token.map(str::to_owned);
-        let body = self.call(prefix, async move |writer, bucket, prefix| {
-            let request = Request::get(bucket).parameter("list-type", "2").parameter("encoding-type", "url");
-            let mut request = request.parameter("prefix", prefix);
-            request.query.extend(sent_token.map(|token| ("continuation-token", token)));
-            writer.client.read(&request).await
-        })?;
-        Page::parse(&body, &self.prefix, prefix, token)
+        let (root, prefix, token) = (self.prefix.clone(), prefix.to_owned(), token.map(str::to_owned));
+        self.call(&prefix.clone(), async move |Writer { client }, bucket, key_prefix| {
+            let mut request = Page::request(bucket, key_prefix);
+            request.query.extend(token.clone().map(|token| ("continuation-token", token)));
+            let read = async || Page::parse(&client.read(&request).await?, &root, &prefix, token.as_deref());
+            retry_if_invalid(client, read).await
+        })
     }
 
     fn read(&self, name: &str, range: Range<u64>) -> Result<Option<Bytes>, RequestError> {
-        self.call(name, async move |writer, bucket, key| download(&writer.client, bucket, key, range).await)
+        let downloader = Arc::clone(&self.downloader);
+        self.call(name, async move |writer, _, key| downloader.read(&writer.client, key, range).await)
     }
 
     fn is_unlisted(&self, name: &str) -> bool {
         self.page(name, None).is_ok_and(|page| page.next.is_none() && page.files.iter().all(|file| file.name != name))
-    }
-
-    fn can_read_another_than(&self, name: &str) -> bool {
-        let other = self.page(KEYS, None).ok().and_then(|page| page.files.into_iter().find(|file| file.name != name));
-        other.is_some_and(|file| matches!(self.read(&file.name, 0..1), Ok(Some(_))))
     }
 
     fn has_file(&self, name: &str, bytes: &Bytes) -> bool {
@@ -173,7 +160,10 @@ impl Storage for S3Storage {
 
     fn put(&self, name: &str, bytes: Bytes) -> Result<(), StorageError> {
         let content = Content::new(bytes.clone());
-        match self.call(name, async move |writer, bucket, key| writer.put(bucket, key, content).await) {
+        let written = self.call(name, async move |writer, bucket, key| {
+            retry_if_invalid(&writer.client, async || writer.put(bucket, key, content.clone()).await).await
+        });
+        match written {
             // An attempt whose response was lost may have written it, and the key may be unable to overwrite it.
             Err(error) if (400..500).contains(&error.refusal().0) && self.has_file(name, &bytes) => Ok(()),
             result => result.map_err(|error| self.failed("write", name, &error)),
@@ -181,18 +171,7 @@ impl Storage for S3Storage {
     }
 
     fn get(&self, name: &str, range: Range<u64>) -> Result<Option<Bytes>, StorageError> {
-        if self.unreadable.lock().contains(name) {
-            return Ok(Some(Bytes::new()));
-        }
         match self.read(name, range) {
-            // Otherwise one object that the server has lost would end every restore and verification.
-            Err(error)
-                if matches!(error.refusal(), (500 | 503, code) if !code.is_empty())
-                    && self.can_read_another_than(name) =>
-            {
-                self.unreadable.lock().insert(name.to_owned());
-                Ok(Some(Bytes::new()))
-            }
             // A server may hide that an object is missing from a key that may list only a prefix.
             Err(error) if error.refusal() == (403, "AccessDenied") && self.is_unlisted(name) => Ok(None),
             result => result.map_err(|error| self.failed("read", name, &error)),
@@ -216,75 +195,22 @@ impl Storage for S3Storage {
     }
 }
 
-/// Servers parse offsets as signed numbers.
-const OFFSET_MAX: u64 = i64::MAX as u64 - 1;
-/// The most memory that is reserved on a server's word.
-const RESERVED_BYTES_MAX: u64 = 256 << 20;
-
-/// Returns the part of an object that lies in `range`; `None` only if S3 itself says that there is no such object.
-async fn download(client: &Client, bucket: &str, key: &str, range: Range<u64>) -> Result<Option<Bytes>, RequestError> {
-    let first = range.start.min(OFFSET_MAX);
-    // HTTP has no empty range.
-    let last = range.end.saturating_sub(1).clamp(first, OFFSET_MAX);
-    let request = Request::object(bucket, key).header("range", format!("bytes={first}-{last}"));
+/// Repeats `attempt` while the retry rule takes a response that is not S3's for an outage. The client retries other failures itself.
+async fn retry_if_invalid<T>(
+    client: &Client,
+    attempt: impl AsyncFn() -> Result<T, RequestError>,
+) -> Result<T, RequestError> {
     let mut retries = Retries::default();
     loop {
-        let response = match client.send(&request).await {
-            Err(error) if error.refusal() == (404, "NoSuchKey") => return Ok(None),
-            Err(error) if error.refusal() == (416, "InvalidRange") => return Ok(Some(Bytes::new())),
-            response => response?,
-        };
-        match receive(response, first..last + 1).await {
-            Ok(_) if range.is_empty() => return Ok(Some(Bytes::new())),
-            Ok(bytes) => return Ok(Some(bytes.into())),
-            Err(error) => retries.wait(client, error).await?,
+        match attempt().await {
+            Err(error @ RequestError::Invalid(_)) => retries.wait(client, error).await?,
+            result => return result,
         }
     }
 }
 
-/// Returns the offsets in the object that the response contains, if they include all of `wanted` that exists.
-fn offsets_of(response: &Response, wanted: &Range<u64>) -> Option<Range<u64>> {
-    if response.status == 200 {
-        // A server may ignore the range.
-        return Some(0..header(&response.headers, "content-length").parse().ok()?);
-    }
-    let (offsets, size) = header(&response.headers, "content-range").strip_prefix("bytes ")?.split_once('/')?;
-    let size: u64 = size.parse().ok()?;
-    if size == 0 {
-        return Some(0..0);
-    }
-    let (first, last) = offsets.split_once('-')?;
-    let offsets = first.parse::<u64>().ok()?..last.parse::<u64>().ok()?.checked_add(1)?;
-    (offsets.start <= wanted.start && offsets.end >= wanted.end.min(size)).then_some(offsets)
-}
-
-/// Fails rather than returning other or fewer bytes, which would count as damage of the repository.
-async fn receive(mut response: Response, wanted: Range<u64>) -> Result<Vec<u8>, RequestError> {
-    let has_etag = !header(&response.headers, "etag").is_empty();
-    let Some(sent) = offsets_of(&response, &wanted).filter(|_| has_etag) else {
-        return Err(RequestError::Invalid("it lacks an ETag, a length or the requested range".to_owned()));
-    };
-    let length = wanted.end.min(sent.end).saturating_sub(wanted.start);
-    let mut bytes = Vec::with_capacity(length.min(RESERVED_BYTES_MAX) as usize);
-    let mut offset = sent.start;
-    // Reading to the end keeps the connection usable.
-    while offset <= wanted.end
-        && let Some(piece) = response.next().await?
-    {
-        let within = |at: u64| at.saturating_sub(offset).min(piece.len() as u64) as usize;
-        bytes.extend_from_slice(&piece[within(wanted.start)..within(wanted.end)]);
-        offset += piece.len() as u64;
-    }
-    if bytes.len() as u64 != length {
-        return Err(RequestError::Interrupted(format!("it sent {} of {length} bytes", bytes.len())));
-    }
-    Ok(bytes)
-}
-
-/// Enough for a restart of the server. It is below the time after which a prune takes a silent backup for abandoned.
-const RETRY_PERIOD: Duration = Duration::from_secs(300);
-/// A server gives this error for a damaged object, too.
-const INTERNAL_ERRORS_MAX: u32 = 8;
+/// An outage of five minutes, a last attempt that times out, and a margin. A prune takes a backup for abandoned after ten.
+const RETRY_PERIOD: Duration = Duration::from_secs(420);
 /// How long a request fails before that is reported, and the least time between two reports.
 const REPORT_AFTER: Duration = Duration::from_secs(3);
 const REPORT_EVERY: Duration = Duration::from_secs(60);
@@ -301,10 +227,13 @@ fn is_full(error: &RequestError) -> bool {
 }
 
 /// Returns the rule for retries. It tells `on_wait` why the repository at `location` is slow.
-fn retry_rule(location: String, on_wait: fn(&str)) -> impl Fn(&FailedAttempt<'_>) -> bool {
+fn retry_rule(location: String, is_patient: bool, on_wait: fn(&str)) -> impl Fn(&FailedAttempt<'_>) -> bool {
     let reported = Cell::new(None::<Time>);
+    // After one request has waited in vain, the cleanup must not wait again.
+    let has_given_up = Cell::new(false);
     move |attempt| {
-        let retries = may_retry(attempt);
+        let retries = may_retry(attempt, is_patient && !has_given_up.get());
+        has_given_up.update(|before| before || attempt.elapsed >= RETRY_PERIOD);
         let is_due = reported.get().is_none_or(|last| Clock.now().since(last) >= REPORT_EVERY);
         if retries && attempt.elapsed >= REPORT_AFTER && is_due {
             reported.set(Some(Clock.now()));
@@ -315,7 +244,7 @@ fn retry_rule(location: String, on_wait: fn(&str)) -> impl Fn(&FailedAttempt<'_>
     }
 }
 
-fn may_retry(attempt: &FailedAttempt<'_>) -> bool {
+fn may_retry(attempt: &FailedAttempt<'_>, is_patient: bool) -> bool {
     let error = attempt.error;
     // Proxies use 520 and above if they cannot reach the server.
     let is_transient = error.is_transient()
@@ -323,9 +252,13 @@ fn may_retry(attempt: &FailedAttempt<'_>) -> bool {
             error.refusal(),
             (520.., _) | (_, "OperationAborted" | "ConditionalRequestConflict" | "IncompleteBody")
         );
-    let has_time = if attempt.has_responded { attempt.elapsed < RETRY_PERIOD } else { attempt.number == 1 };
-    let seems_lasting = error.refusal() == (500, "InternalError") && attempt.number >= INTERNAL_ERRORS_MAX;
-    is_transient && has_time && !is_full(error) && !seems_lasting
+    // A load balancer without servers may send a page of its own, or its default certificate.
+    let is_foreign = matches!(error, RequestError::Invalid(_))
+        || matches!(error.refusal(), (302 | 303 | 403 | 404, ""))
+        || matches!(error, RequestError::Tls(_)) && attempt.has_connected;
+    let has_time =
+        if attempt.has_responded || is_patient { attempt.elapsed < RETRY_PERIOD } else { attempt.number == 1 };
+    (is_transient || is_patient && is_foreign) && has_time && !is_full(error)
 }
 
 fn advice(error: &RequestError) -> &'static str {
@@ -339,6 +272,7 @@ fn advice(error: &RequestError) -> &'static str {
         (_, "NoSuchBucket") => "Check the bucket's name, or create a repository with `star repo init`",
         (_, "AuthorizationHeaderMalformed") | (301 | 307, _) => "Check the URL and AWS_REGION",
         (500.., _) => "Check the server, and run the command again",
+        (407, _) => "Check the user and the password in HTTP_PROXY",
         (_, "") => "Check the URL, its port, and whether the server uses HTTP or HTTPS",
         (403, _) => {
             "Check the key and its rights. A backup lists, reads and adds objects, and a prune also deletes them"
@@ -357,6 +291,7 @@ fn explain_failure(error: &RequestError) -> String {
         RequestError::InvalidCredentials => {
             "AWS_ACCESS_KEY_ID, AWS_SESSION_TOKEN or AWS_REGION has characters that a header cannot have".to_owned()
         }
+        RequestError::NoKey { message, .. } => message.clone(),
         RequestError::Certificates { path, reason } => {
             format!("cannot read certificates from {}: {reason}. Check --repo-ca-cert and AWS_CA_BUNDLE", path.display())
         }
@@ -401,6 +336,13 @@ fn parse_row(page: &Element, row: &Element, root: &str, prefix: &str) -> Result<
 }
 
 impl Page {
+    fn request<'a>(bucket: &'a str, key_prefix: &str) -> Request<'a> {
+        Request::get(bucket)
+            .parameter("list-type", "2")
+            .parameter("encoding-type", "url")
+            .parameter("prefix", key_prefix)
+    }
+
     /// Parses the response to a request with `token`, for the names that start with `prefix` below the key prefix `root`.
     fn parse(body: &[u8], root: &str, prefix: &str, token: Option<&str>) -> Result<Self, RequestError> {
         let page = expect_root(parse_xml(body)?, &["ListBucketResult"])?;
@@ -461,5 +403,43 @@ impl Worker {
         });
         self.jobs.send(job).ok();
         result.recv().expect("the S3 client does not panic")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_backup_outlasts_five_minutes_of_any_outage_and_then_gives_up() {
+        let refused =
+            |status, code: &str| RequestError::Refused { status, code: code.to_owned(), message: String::new() };
+        let retries = |rule: &dyn Fn(&FailedAttempt<'_>) -> bool, error: &RequestError, seconds| {
+            let elapsed = Duration::from_secs(seconds);
+            rule(&FailedAttempt { error, number: 100, elapsed, has_connected: false, has_responded: false })
+        };
+        let rule = |is_patient| retry_rule(String::new(), is_patient, |_| {});
+        for error in [
+            RequestError::Unreachable { address: String::new(), reason: String::new() },
+            RequestError::Interrupted(String::new()),
+            RequestError::Invalid(String::new()),
+            refused(500, "InternalError"),
+            refused(503, "SlowDown"),
+            refused(502, ""),
+            refused(404, ""),
+        ] {
+            let patient = rule(true);
+            let decisions = [0, 301 + TIMEOUT.as_secs(), 420, 0].map(|seconds| retries(&patient, &error, seconds));
+            assert_eq!(decisions, [true, true, false, false], "{error:?}");
+            assert!(!retries(&rule(false), &error, 0), "{error:?}");
+        }
+        for error in [
+            refused(403, "AccessDenied"),
+            refused(404, "NoSuchBucket"),
+            refused(507, ""),
+            RequestError::Tls(String::new()),
+        ] {
+            assert!(!retries(&rule(true), &error, 0), "{error:?}");
+        }
     }
 }

@@ -44,7 +44,7 @@ struct Finished {
 }
 
 pub(crate) fn run(global: &GlobalArgs, args: &BackupArgs) -> CliResult {
-    let repository = args.place.open()?;
+    let repository = args.place.open_patiently()?;
     let interrupt = Interrupt::on_signals_with_forced_exit()?;
     let runtime = connection::runtime()?;
     let result = runtime.block_on(Box::pin(back_up(global, args, &repository, &interrupt)));

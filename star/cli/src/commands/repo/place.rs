@@ -4,6 +4,7 @@ use std::{
     env,
     fs::{self, File},
     io::{self, IsTerminal, Read, Write},
+    num::NonZeroU64,
     path::{self, Path, PathBuf},
     sync::Arc,
 };
@@ -14,7 +15,8 @@ use star_backup::repository::{
     Repository, RepositoryError,
     storage::{DirectoryStorage, S3Options, S3Storage, Storage},
 };
-use star_core::config::expand_home;
+use star_core::config::{expand_home, units::parse_size};
+use star_s3::remote::{AwsSettings, RateLimit};
 
 use crate::{
     error::{CliError, Exit},
@@ -35,11 +37,14 @@ pub(crate) struct PlaceArgs {
     /// Also trust the CAs in this PEM file for its S3 server [default: `$AWS_CA_BUNDLE`]
     #[arg(long, global = true, value_name = "FILE", help_heading = "Repository options")]
     repo_ca_cert: Option<PathBuf>,
+    /// The most bytes per second to and from it, such as 10M [default: `$STAR_REPO_LIMIT_RATE`, or no limit]
+    #[arg(long, global = true, value_name = "SIZE", value_parser = parse_rate, help_heading = "Repository options")]
+    limit_rate: Option<NonZeroU64>,
 }
 
 impl PlaceArgs {
     /// The ids of the flags, for conflicts.
-    pub(crate) const IDS: [&str; 3] = ["repo", "passphrase_file", "repo_ca_cert"];
+    pub(crate) const IDS: [&str; 4] = ["repo", "passphrase_file", "repo_ca_cert", "limit_rate"];
 
     /// Returns whether the flag or its variable names a repository.
     pub(crate) fn is_given(&self) -> bool {
@@ -53,11 +58,19 @@ impl PlaceArgs {
 
     /// Like [`Self::open`], but first passes the error of a repository that does not open to `on_error`.
     pub(super) fn open_or(&self, on_error: impl FnOnce(&RepositoryError)) -> Result<Repository, CliError> {
+        self.open_with(false, on_error)
+    }
+
+    /// Like [`Self::open`], but outlasts an outage of an S3 server in any form, also at the start.
+    pub(super) fn open_patiently(&self) -> Result<Repository, CliError> {
+        self.open_with(true, |_| {})
+    }
+
+    fn open_with(&self, is_patient: bool, on_error: impl FnOnce(&RepositoryError)) -> Result<Repository, CliError> {
         crate::memory::return_freed_buffers();
-        let place = self.place()?;
-        let storage: Arc<dyn Storage> = match url_of(&place, variable)? {
-            Some(url) => Arc::new(self.s3_storage(url)?),
-            None => directory_storage(&place)?,
+        let storage: Arc<dyn Storage> = match self.url()? {
+            Some(url) => Arc::new(self.s3_storage(url, is_patient)?),
+            None => self.directory_storage()?,
         };
         let passphrase = read_passphrase(self.passphrase_file().as_deref(), ask)?;
         Ok(Repository::open(storage, &passphrase).inspect_err(on_error)?)
@@ -65,22 +78,21 @@ impl PlaceArgs {
 
     /// Creates the repository, and its directory or bucket if that is missing.
     pub(super) fn create(&self) -> Result<Repository, CliError> {
-        let place = self.place()?;
-        let bucket = url_of(&place, variable)?.map(|url| self.s3_storage(url)).transpose()?;
+        let bucket = self.url()?.map(|url| self.s3_storage(url, false)).transpose()?;
         let passphrase = read_passphrase(self.passphrase_file().as_deref(), ask_for_new)?;
         let storage: Arc<dyn Storage> = match bucket {
             Some(bucket) => {
                 bucket.create_bucket_if_missing()?;
                 Arc::new(bucket)
             }
-            None => directory_storage(&place)?,
+            None => self.directory_storage()?,
         };
         Ok(Repository::create(storage, &passphrase)?)
     }
 
     /// Returns `BUCKET[/PREFIX]` if the repository is on an S3 server.
     pub(super) fn bucket_and_prefix(&self) -> Option<String> {
-        let url = url_of(&self.place().ok()?, variable).ok()??;
+        let url = self.url().ok()??;
         Some(url.split_once("://")?.1.split_once('/')?.1.trim_matches('/').to_owned())
     }
 
@@ -93,20 +105,29 @@ impl PlaceArgs {
         path_or_variable(self.passphrase_file.as_deref(), "STAR_REPO_PASSPHRASE_FILE")
     }
 
-    fn s3_storage(&self, url: String) -> Result<S3Storage, CliError> {
-        let Some((key_id, secret)) = variable("AWS_ACCESS_KEY_ID").zip(variable("AWS_SECRET_ACCESS_KEY")) else {
-            return Err(CliError::usage("the repository needs a key of its S3 server")
-                .hint("set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. --key-file is only for the cluster"));
-        };
-        let options = S3Options {
-            url,
-            key_id,
-            secret,
-            session_token: variable("AWS_SESSION_TOKEN"),
-            region: region(variable),
-            ca_file: path_or_variable(self.repo_ca_cert.as_deref(), "AWS_CA_BUNDLE"),
-            on_wait: |message| output::note(output::printable(message)),
-        };
+    fn url(&self) -> Result<Option<String>, CliError> {
+        url_of(&self.place()?, || Ok(AwsSettings::load().map_err(CliError::usage)?.endpoint_url("s3")))
+    }
+
+    fn limit(&self) -> Result<Option<RateLimit>, CliError> {
+        let text = env::var("STAR_REPO_LIMIT_RATE").ok().filter(|text| !text.is_empty() && self.limit_rate.is_none());
+        let rate = text.as_deref().map(parse_rate).transpose();
+        let rate = rate.map_err(|why| CliError::usage(format!("STAR_REPO_LIMIT_RATE: {why}")))?;
+        Ok(self.limit_rate.or(rate).map(RateLimit::new))
+    }
+
+    /// The path is absolute, because the cluster's status shows it on other machines.
+    fn directory_storage(&self) -> Result<Arc<dyn Storage>, CliError> {
+        Ok(Arc::new(DirectoryStorage::new(path::absolute(self.place()?)?).with_limit(self.limit()?)))
+    }
+
+    fn s3_storage(&self, url: String, is_patient: bool) -> Result<S3Storage, CliError> {
+        let access = AwsSettings::load().and_then(|settings| settings.access(&url, None));
+        let mut access =
+            access.map_err(|message| CliError::usage(message).hint("--key-file is only for the cluster"))?;
+        access.ca_file = self.repo_ca_cert.clone().or(access.ca_file);
+        let on_wait = |message: &str| output::note(output::printable(message));
+        let options = S3Options { url, access, limit: self.limit()?, is_patient, on_wait };
         S3Storage::new(options).map_err(|error| CliError::from(error).exit(Exit::Usage))
     }
 }
@@ -125,23 +146,15 @@ pub(crate) fn refuse_as_file(command: &str, path: &Path) -> Result<(), CliError>
     Err(CliError::usage(message).hint(format!("use `star {command} --repo PLACE`. `star repo --help` has examples")))
 }
 
-/// The path is absolute, because the cluster's status shows it on other machines.
-fn directory_storage(place: &Path) -> Result<Arc<dyn Storage>, CliError> {
-    Ok(Arc::new(DirectoryStorage::new(path::absolute(place)?)))
-}
-
-/// Returns a variable. As for AWS's own clients, an empty one counts as unset.
-fn variable(name: &str) -> Option<String> {
-    env::var(name).ok().filter(|value| !value.is_empty())
+/// Parses bytes per second. At a lower rate, concurrent requests would time out.
+fn parse_rate(text: &str) -> Result<NonZeroU64, String> {
+    let rate = NonZeroU64::new(parse_size(text.trim_end_matches("/s"))?).filter(|rate| rate.get() >= 100_000);
+    rate.ok_or_else(|| "the rate must be at least 100K, in bytes per second".to_owned())
 }
 
 fn path_or_variable(flag: Option<&Path>, name: &str) -> Option<PathBuf> {
     let from_variable = || env::var_os(name).filter(|value| !value.is_empty()).map(|value| expand_home(value.into()));
     flag.map(Path::to_owned).or_else(from_variable)
-}
-
-fn region(variable: impl Fn(&str) -> Option<String>) -> Option<String> {
-    variable("AWS_REGION").or_else(|| variable("AWS_DEFAULT_REGION"))
 }
 
 /// Also recognizes mistyped URLs and those of other backup programs, which must not become local directories.
@@ -150,21 +163,15 @@ fn is_url(place: &Path) -> bool {
     text.contains("://") || ["s3:", "http:", "https:", "sftp:"].iter().any(|scheme| text.starts_with(scheme))
 }
 
-/// Returns the HTTP URL of a place on an S3 server, or `None` for a directory.
-fn url_of(place: &Path, variable: impl Fn(&str) -> Option<String>) -> Result<Option<String>, CliError> {
+/// Returns the HTTP URL of a place on an S3 server, or `None` for a directory. `endpoint` returns the server of `s3://`.
+fn url_of(place: &Path, endpoint: impl Fn() -> Result<String, CliError>) -> Result<Option<String>, CliError> {
     if !is_url(place) {
         return Ok(None);
     }
     let (scheme, rest) = place.to_str().and_then(|text| text.split_once("://")).unwrap_or_default();
     match scheme.to_ascii_lowercase().as_str() {
         scheme @ ("http" | "https") => Ok(Some(format!("{scheme}://{rest}"))),
-        "s3" => {
-            let endpoint = variable("AWS_ENDPOINT_URL_S3").or_else(|| variable("AWS_ENDPOINT_URL"));
-            let endpoint = endpoint.unwrap_or_else(|| {
-                format!("https://s3.{}.amazonaws.com", region(&variable).as_deref().unwrap_or("us-east-1"))
-            });
-            Ok(Some(format!("{}/{rest}", endpoint.trim_end_matches('/'))))
-        }
+        "s3" => Ok(Some(format!("{}/{rest}", endpoint()?.trim_end_matches('/')))),
         _ => Err(CliError::usage("the repository's URL has an unknown form").hint(FORMS)),
     }
 }
@@ -252,25 +259,21 @@ fn parse(bytes: &[u8], name: &str) -> Result<String, CliError> {
 mod tests {
     use super::*;
 
-    fn url(place: &str, variables: &[(&str, &str)]) -> Result<Option<String>, CliError> {
-        let variable = |name: &str| variables.iter().find(|pair| pair.0 == name).map(|pair| pair.1.to_owned());
-        url_of(Path::new(place), variable)
+    fn url(place: &str) -> Result<Option<String>, CliError> {
+        url_of(Path::new(place), || Ok("http://own/".to_owned()))
     }
 
     #[test]
     fn a_place_is_a_directory_or_a_url() {
-        let endpoints = [("AWS_ENDPOINT_URL", "http://all/"), ("AWS_ENDPOINT_URL_S3", "http://own")];
-        for (place, variables, expected) in [
-            ("backups/s3:old", &endpoints[..], None),
-            ("HTTPS://host:9000/b/P", &endpoints[..], Some("https://host:9000/b/P")),
-            ("s3://b/p", &endpoints[..], Some("http://own/b/p")),
-            ("s3://b", &endpoints[..1], Some("http://all/b")),
-            ("s3://b", &[("AWS_REGION", "eu-west-1")][..], Some("https://s3.eu-west-1.amazonaws.com/b")),
+        for (place, expected) in [
+            ("backups/s3:old", None),
+            ("HTTPS://host:9000/b/P", Some("https://host:9000/b/P")),
+            ("s3://b/p", Some("http://own/b/p")),
         ] {
-            assert_eq!(url(place, variables).expect(place).as_deref(), expected);
+            assert_eq!(url(place).expect(place).as_deref(), expected);
         }
         for place in ["s3:https://host/b", "s3:b", "https:/host/b", "sftp:host:/b", "file:///b"] {
-            assert!(url(place, &[]).is_err(), "{place}");
+            assert!(url(place).is_err(), "{place}");
         }
     }
 

@@ -16,9 +16,12 @@ use clap::{
 use indicatif::ProgressBar;
 use serde_json::json;
 use star_admin::format::counted;
-use star_core::{Clock, bounded, config::units::parse_duration, security::Secret};
-use star_import::{Credentials, Event, Import, Options, Setting, Source, SourceOptions, Summary};
-use star_s3::embedded::Service;
+use star_core::{Clock, bounded, config::units::parse_duration};
+use star_import::{Event, Import, Options, Setting, Source, Summary};
+use star_s3::{
+    embedded::Service,
+    remote::{AwsSettings, SigningKey},
+};
 use tokio::task::LocalSet;
 
 use super::{args::parse_bucket, cluster::check_admin};
@@ -39,7 +42,7 @@ Examples:
   star s3 import http://minio:9000 --dry-run        show what would be copied
   star s3 import http://minio:9000 --delete         also remove what the source has deleted since the last run
   star s3 import http://minio:9000 --skip logs:acl  accept that the ACLs of one bucket differ
-The source's key comes from --credentials, or from AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_SESSION_TOKEN.
+The source's key comes from --credentials, or from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, AWS_PROFILE, or a role.
 The source is only read. Run the command again to resume, or to fetch what has changed.
 Nothing that clients have written to Star is replaced or removed, and nothing that they have deleted comes back.
 With `star s3 --single`, add --config DATA/config.toml.
@@ -68,9 +71,9 @@ pub(super) struct ImportArgs {
     /// Read the source's key from this file, such as ID:SECRET; `-` is stdin
     #[arg(long, value_name = "FILE")]
     credentials: Option<PathBuf>,
-    /// The source's region. A region that the source names is followed
-    #[arg(long, env = "AWS_REGION", value_name = "NAME", default_value = "us-east-1")]
-    region: String,
+    /// The source's region. A region that the source names is followed [default: `$AWS_REGION`, the profile's, or us-east-1]
+    #[arg(long, value_name = "NAME")]
+    region: Option<String>,
     /// Also trust the CAs in this PEM file, or the source's own certificate in it
     #[arg(long, value_name = "FILE")]
     ca_cert: Option<PathBuf>,
@@ -102,23 +105,15 @@ pub(super) struct ImportArgs {
 
 impl ImportArgs {
     fn source(&self) -> Result<Source, CliError> {
-        let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
-        let key = match (&self.credentials, variable("AWS_ACCESS_KEY_ID").zip(variable("AWS_SECRET_ACCESS_KEY"))) {
-            (Some(path), _) => credentials::read(path).map(|(id, secret)| Credentials::new(id, secret, None))?,
-            (None, Some((id, secret))) => {
-                Credentials::new(id, Secret::new(secret), variable("AWS_SESSION_TOKEN").map(Secret::new))
-            }
-            (None, None) => {
-                return Err(CliError::usage("the import needs a key of the source")
-                    .hint("set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or pass --credentials FILE"));
-            }
-        };
-        let mut options = SourceOptions::default();
-        options.region.clone_from(&self.region);
-        options.ca_file.clone_from(&self.ca_cert);
-        options.timeout = self.timeout;
+        let key = self.credentials.as_deref().map(credentials::read).transpose()?;
+        let key = key.map(|(id, secret)| SigningKey { id, secret, session_token: None });
+        let access = AwsSettings::load().and_then(|settings| settings.access(&self.url, key));
+        let mut access = access
+            .map_err(|message| CliError::usage(message).hint("--credentials FILE also gives the source's key"))?;
+        access.region = self.region.clone().or(access.region);
+        access.ca_file = self.ca_cert.clone().or(access.ca_file);
         // The URL is checked here, because the parser of the command line would print one that contains a secret.
-        Source::new(&self.url, key, options).map_err(|error| CliError::from(error).exit(Exit::Usage))
+        Source::new(&self.url, access, self.timeout).map_err(|error| CliError::from(error).exit(Exit::Usage))
     }
 
     fn options(&self) -> Result<Options, CliError> {
