@@ -85,6 +85,7 @@ def test_backup_jobs_are_optional_and_only_those_that_ask_the_cluster_have_the_k
     commands = {}
     for name, job in jobs.items():
         assert job["concurrencyPolicy"] == "Forbid"
+        assert job["jobTemplate"]["spec"]["activeDeadlineSeconds"] == 23 * 3600 * (7 if name == "star-verify" else 1)
         pod = job["jobTemplate"]["spec"]["template"]["spec"]
         containers = pod.get("initContainers", []) + pod["containers"]
         commands[name] = [" ".join(container["args"]) for container in containers]

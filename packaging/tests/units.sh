@@ -22,3 +22,7 @@ for unit in star-backup star-verify; do
         <(restrictions "$unit.service")
     grep -qx Persistent=true "$unit.timer"
 done
+
+# A failed backup is tried again.
+grep -qx OnFailure=%N-retry.timer star-backup.service
+grep -qx Unit=star-backup.service star-backup-retry.timer

@@ -86,6 +86,8 @@ backup:
   caConfigMap: ""
   # The backup, followed by a quick verification.
   schedule: "0 4 * * *"
+  # A job is stopped after this time, and the next backup resumes it. The full verification gets seven times as long.
+  deadlineHours: 23
   # The verification that reads all data.
   verifySchedule: "0 12 * * 0"
   prune:

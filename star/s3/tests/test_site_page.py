@@ -79,6 +79,7 @@ def follow_the_page(machines: Machines) -> None:
         if command.endswith("repo init"):
             early = machines.attempt(COMMANDS[-1])
             assert early.returncode and "star-backup.service failed" in early.stderr, "a failed backup must show"
+            machines.run("ssh a systemctl is-active star-backup-retry.timer")
         machines.run(command)
 
 
@@ -130,6 +131,7 @@ def test_the_page_sets_up_a_site(tmp_path: Path) -> None:
         assert f"https://{BACKUP_NAME}/backups/star" in machines.run(f"{status} | grep 'last backup'")
         units = "star@a star-s3 star-backup.timer star-verify.timer"
         assert machines.run(f"ssh a systemctl is-enabled {units}").split() == ["enabled"] * 4
+        assert machines.attempt("ssh a systemctl is-active star-backup-retry.timer").stdout == "inactive\n"
         assert machines.run("ssh a journalctl -u star-verify").count("no damage found") == 1
 
         # This machine has the name's first address, and runs the backups.

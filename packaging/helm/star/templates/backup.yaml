@@ -43,8 +43,10 @@ spec:
   concurrencyPolicy: Forbid
   jobTemplate:
     spec:
-      # A further attempt resumes a backup.
-      backoffLimit: {{ if $spec.first }}3{{ else }}0{{ end }}
+      # A stuck job would block all later ones.
+      activeDeadlineSeconds: {{ mul ($backup.deadlineHours | default 23) (eq $job "verify" | ternary 7 1) 3600 }}
+      # A further attempt resumes a backup. Together, they outlast an outage of over an hour.
+      backoffLimit: {{ if $spec.first }}10{{ else }}0{{ end }}
       {{- if $spec.first }}
       # A failed verification must not repeat the backup.
       podFailurePolicy:
