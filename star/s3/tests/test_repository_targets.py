@@ -175,7 +175,8 @@ def test_outages_fail_no_backup_and_are_no_damage(site: Site) -> None:
             attempts[exchange.target + wanted] += wanted != "bytes=0-262143"
             exchange.replace(500, INTERNAL_ERROR)
         elif reads_pack(exchange):
-            exchange.body = exchange.body[:100_000]
+            is_long = len(exchange.body) > 101_000
+            exchange.body = exchange.body[:100_000] + INTERNAL_ERROR if is_long else exchange.body
 
     site.proxy.change = fail_only_packs
     site.clear()

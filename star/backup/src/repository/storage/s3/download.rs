@@ -23,6 +23,8 @@ const FAILURES_FOR_MORE_DAMAGE: u32 = 2;
 const OUTAGE_MAX: Duration = Duration::from_secs(330);
 /// How much of another file is read.
 const OTHER_FILE_BYTES: u64 = 256 << 10;
+/// The end of a cut body is discarded, because a server may append its error message.
+const DOUBTFUL_BYTES: u64 = 4 << 10;
 /// The first and the last step over damage. Servers lose blocks of about the first size.
 const SKIP_BYTES: Range<u64> = 1 << 20..32 << 20;
 
@@ -67,6 +69,8 @@ impl Downloader {
                 Err(error) if error.refusal() == (416, "InvalidRange") => break,
                 Err(error) => error,
             };
+            transfer.next = transfer.next.saturating_sub(DOUBTFUL_BYTES).max(before);
+            transfer.bytes.truncate((transfer.next - transfer.wanted.start) as usize);
             if transfer.next > before {
                 (retries, failures, skip) = (Retries::default(), 0, SKIP_BYTES.start);
                 continue;
