@@ -20,12 +20,14 @@ pub struct Rollback {
     pub began_ms: u64,
     /// Whether to report only what would change.
     pub dry_run: bool,
+    /// Whether to bring back only the keys that were deleted since, as they were before their deletes.
+    pub only_deletes: bool,
 }
 
 impl Rollback {
     /// Describes a rollback that begins at the cluster's time `now_ms`.
     pub fn new(bucket: String, prefix: String, to_ms: u64, now_ms: u64, dry_run: bool) -> Self {
-        Self { bucket, prefix, to_ms, began_ms: now_ms.saturating_sub(1), dry_run }
+        Self { bucket, prefix, to_ms, began_ms: now_ms.saturating_sub(1), dry_run, only_deletes: false }
     }
 }
 

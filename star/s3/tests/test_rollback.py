@@ -342,3 +342,20 @@ def test_an_interrupted_rollback_continues_beside_a_writer(gateway: Gateway, ver
             written.append(bucket.put("last", b"concurrent")["VersionId"])
     assert process.returncode == 0 and bucket.keys() == keys
     assert written and set(written) < set(bucket.versions(Prefix="last"))
+
+
+def test_only_deletes_are_undone_and_all_writes_stay(gateway: Gateway, versioned: Bucket) -> None:
+    for key in ["deleted", "deleted earlier", "edited and deleted", "replaced"]:
+        versioned.put(key, b"old")
+    versioned.delete("deleted earlier")
+    before = now()
+    for key in ["added", "added and deleted", "edited and deleted", "replaced"]:
+        versioned.put(key, b"new")
+    now()
+    back = {"added and deleted": b"new", "deleted": b"old", "edited and deleted": b"new"}
+    for key in [*back, "deleted earlier", "edited and deleted"]:
+        versioned.delete(key)
+    done = roll_back(gateway, versioned.name, before, "--only-deletes")
+    assert (done.code, done.keys) == (0, dict.fromkeys(back, "RESTORED"))
+    keys = versioned.keys()
+    assert {key: versioned.read(key) for key in keys} == {**back, "added": b"new", "replaced": b"new"}

@@ -162,7 +162,7 @@ impl Run<'_> {
     /// Returns `None` if the key has its state of that time already.
     async fn key(&self, bucket: &Bucket, key: &str) -> Result<Option<KeyOutcome>> {
         let name = Name::listed(&bucket.name, key);
-        let plan = self.worker.store.rollbacks().plan(bucket, &name, self.rollback.to_ms).await?;
+        let plan = self.worker.store.rollbacks().plan(bucket, &name, self.rollback).await?;
         // Otherwise an undo would take that delete for a later one, and bring the object back.
         if plan.has_undated_delete
             && !self.rollback.dry_run

@@ -8,7 +8,7 @@ use super::{
     listing::PAGE_ENTRIES,
     merge::SavedVersion,
 };
-use crate::{error::Result, http::conditions::Preconditions};
+use crate::{error::Result, http::conditions::Preconditions, rollback::Rollback};
 
 const DELETED: &str = "its version of that time was deleted, or has expired";
 const CONTENT_MISSING: &str = "the content of its version of that time is missing";
@@ -109,6 +109,13 @@ async fn neighbors(history: &History<'_>, time_ms: u64) -> Result<Neighbors> {
     }
 }
 
+/// Returns the last time before the delete markers that are on top of a key's history; 0 if there are none.
+async fn before_delete_ms(history: &History<'_>) -> Result<u64> {
+    let entries = history.below(Position::MAX, PAGE_ENTRIES as usize).await?;
+    let markers = entries.iter().take_while(|entry| entry.content.is_none());
+    Ok(markers.last().map_or(0, |first| first.added_ms.saturating_sub(1)))
+}
+
 /// Returns why a key without an entry up to `time_ms` may have had an object then. `oldest` is its oldest entry.
 fn doubt_absence(
     bucket: &Bucket,
@@ -146,9 +153,16 @@ pub(crate) struct Rollbacks<'a> {
 }
 
 impl Rollbacks<'_> {
-    /// Decides what returns a key to its state at `time_ms`. It changes no version.
-    pub(crate) async fn plan(&self, bucket: &Bucket, name: &Name, time_ms: u64) -> Result<RollbackPlan> {
+    /// Decides what returns a key to its earlier state. It changes no version.
+    pub(crate) async fn plan(&self, bucket: &Bucket, name: &Name, rollback: &Rollback) -> Result<RollbackPlan> {
         let history = History::read(self.cluster, name).await?;
+        let mut time_ms = rollback.to_ms;
+        if rollback.only_deletes {
+            if history.object.is_some() {
+                return Ok(RollbackPlan { step: Step::Keep, has_object: true, has_undated_delete: false });
+            }
+            time_ms = time_ms.max(before_delete_ms(&history).await?);
+        }
         let Neighbors { current, next, is_undated, is_misdated } = neighbors(&history, time_ms).await?;
         // Read last, because a removal is recorded before its entry disappears.
         let (_, mut removals) = read_removals(self.cluster, name).await?;

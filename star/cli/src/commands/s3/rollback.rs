@@ -34,6 +34,7 @@ const EXAMPLES: &str = "\
 Examples:
   star s3 rollback photos --to '2 hours ago' --dry-run     show what would change
   star s3 rollback photos --to '2027-01-01 18:00'          a time without a zone is in UTC
+  star s3 rollback photos --to 1d --only-deletes           bring deleted keys back, and keep all writes
   star s3 rollback photos/2026/ --to 2027-01-01T18:00:00+01:00
 It adds versions and delete markers, and removes none. It prints the command that undoes it.
 Times count to the millisecond: 18:00:05 is before a version that a listing shows at 18:00:05.400.
@@ -55,6 +56,9 @@ pub(super) struct RollbackArgs {
     /// Only keys with this prefix
     #[arg(long, value_name = "TEXT")]
     prefix: Option<String>,
+    /// Only bring back the keys that were deleted since, each with its last version
+    #[arg(long)]
+    only_deletes: bool,
     /// List what would change, and change nothing
     #[arg(long)]
     dry_run: bool,
@@ -70,16 +74,23 @@ impl RollbackArgs {
         if self.prefix.is_some() && !prefix.is_empty() {
             return Err(CliError::usage("the prefix is given twice").hint("use either BUCKET/PREFIX or --prefix"));
         }
-        let to_ms = parse_time(&self.to, now_ms).ok_or_else(|| {
-            CliError::usage(format!("{:?} is not a time since 1970", self.to))
-                .hint("use a form such as 2027-01-01, '2027-01-01 18:00', 2027-01-01T18:00:00+01:00 or '2 hours ago'")
-        })?;
-        if to_ms > now_ms {
-            let text = format!("{} is in the future: it is {} now", format_time(to_ms), format_time(now_ms));
-            return Err(CliError::usage(text).hint("a time without a zone is in UTC. Add yours, such as +01:00"));
-        }
-        Ok(Rollback::new(bucket, self.prefix.as_deref().unwrap_or(prefix).to_owned(), to_ms, now_ms, self.dry_run))
+        let prefix = self.prefix.as_deref().unwrap_or(prefix).to_owned();
+        let rollback = Rollback::new(bucket, prefix, past_time(&self.to, now_ms)?, now_ms, self.dry_run);
+        Ok(Rollback { only_deletes: self.only_deletes, ..rollback })
     }
+}
+
+/// Parses a time that is not after `now_ms`.
+pub(crate) fn past_time(text: &str, now_ms: u64) -> Result<u64, CliError> {
+    let time_ms = parse_time(text, now_ms).ok_or_else(|| {
+        CliError::usage(format!("{text:?} is not a time since 1970"))
+            .hint("use a form such as 2027-01-01, '2027-01-01 18:00', 2027-01-01T18:00:00+01:00 or '2 hours ago'")
+    })?;
+    if time_ms > now_ms {
+        let text = format!("{} is in the future: it is {} now", format_time(time_ms), format_time(now_ms));
+        return Err(CliError::usage(text).hint("a time without a zone is in UTC. Add yours, such as +01:00"));
+    }
+    Ok(time_ms)
 }
 
 /// The numbers of keys.
@@ -217,15 +228,16 @@ impl Report<'_> {
     }
 
     /// Returns the command that rolls the same keys back to a time.
-    fn command(&self, time_ms: u64) -> String {
+    fn command(&self, time_ms: u64, only_deletes: bool) -> String {
         let Rollback { bucket, prefix, .. } = self.rollback;
         let location = if prefix.is_empty() { bucket.clone() } else { shell_quoted(&format!("{bucket}/{prefix}")) };
-        format!("star s3 rollback {location} --to {}{}", format_time(time_ms), self.global.cluster_flags())
+        let flag = if only_deletes { " --only-deletes" } else { "" };
+        format!("star s3 rollback {location} --to {}{flag}{}", format_time(time_ms), self.global.cluster_flags())
     }
 
     /// Prints the totals, and returns the exit code.
     fn finish(&self, result: Result<(), CliError>) -> CliResult {
-        let Rollback { bucket, prefix, to_ms, began_ms, dry_run, .. } = self.rollback;
+        let Rollback { bucket, prefix, to_ms, began_ms, dry_run, only_deletes } = self.rollback;
         let Counts { checked, restored, deleted, lost, unknown, failed } = self.counts;
         let is_interrupted = result.as_ref().is_err_and(CliError::is_interrupted);
         if checked == 0 && result.is_err() && !is_interrupted {
@@ -238,7 +250,7 @@ impl Report<'_> {
         let left = lost + unknown + failed;
         // An interrupted page or a failed write may have changed keys that are not counted.
         let may_have_changed = !dry_run && (restored + deleted + failed > 0 || result.is_err());
-        let undo = may_have_changed.then(|| self.command(*began_ms));
+        let undo = may_have_changed.then(|| self.command(*began_ms, false));
         if self.global.json {
             let status = match &result {
                 Ok(()) if left == 0 => "OK",
@@ -269,7 +281,9 @@ impl Report<'_> {
             Ok(()) => CliError::new(format!("{} cannot be rolled back", counted(left, "listed key")))
                 .hint("each line says why. A backup may have the versions that are lost"),
             // An age would mean another time in the next run.
-            Err(error) if !dry_run => error.hint(output::printable(&format!("to continue: {}", self.command(*to_ms)))),
+            Err(error) if !dry_run => {
+                error.hint(output::printable(&format!("to continue: {}", self.command(*to_ms, *only_deletes))))
+            }
             Err(error) => error,
         };
         Ok(error.report(false))
