@@ -13,7 +13,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 use crate::messages;
 
 const VALUE_BYTES_MAX: u64 = 1 << 10;
-/// The file id of format 3, which begins each frame.
+/// The file id, which begins each frame.
 const FILE_ID: [u8; 8] = *b"file  id";
 const FRAME_HEADER_BYTES: usize = 29;
 
@@ -73,7 +73,7 @@ fn with_frame_checksums(input: &[u8]) -> Vec<u8> {
         let Some(length) = input.get(start..start + FRAME_HEADER_BYTES).and_then(<[u8]>::last_chunk) else { break };
         let end = start + FRAME_HEADER_BYTES + u32::from_le_bytes(*length) as usize;
         if end + 8 <= file.len() {
-            let checksum = xxh3_64_with_seed(&file[start..end], 3);
+            let checksum = xxh3_64_with_seed(&file[start..end], 4);
             file[end..end + 8].copy_from_slice(&checksum.to_le_bytes());
         }
     }

@@ -1,4 +1,4 @@
-//! The backup file. [`Writer`] writes format 3, and [`Reader`] also reads formats 1 and 2.
+//! The backup file. [`Writer`] writes format 4, and [`Reader`] also reads the earlier ones.
 //!
 //! `DESIGN/backup.md` specifies the formats. Values of any size are streamed.
 
@@ -26,7 +26,7 @@ pub use self::{
 use crate::Error;
 
 /// The first bytes of the file. The last of them is the format version.
-const MAGIC: [u8; 8] = *b"STARBAK3";
+const MAGIC: [u8; 8] = *b"STARBAK4";
 
 /// The key and the description that precede an object's value.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -23,6 +23,9 @@ pub(crate) fn has_old_magic(magic: &[u8]) -> bool {
     magic == b"STARBAK1" || magic == b"STARBAK2"
 }
 
+/// The magic and the checksum's seed of format 3. It lacks references, and otherwise equals format 4.
+pub(crate) const FORMAT_3: (&[u8], u64) = (b"STARBAK3", 3);
+
 /// A reader of format 1 or 2.
 pub(crate) struct OldReader<'a> {
     window: Window<'a>,

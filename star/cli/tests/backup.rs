@@ -119,7 +119,7 @@ fn a_backup_goes_through_pipes_and_leaves_no_partial_file() {
     let found = fs::read(place.path().join("old.bak")).expect("the file");
     // On a fast machine the backup may finish before the signal.
     assert!(
-        code == Some(130) && found == b"as before" || code == Some(0) && found.starts_with(b"STARBAK3"),
+        code == Some(130) && found == b"as before" || code == Some(0) && found.starts_with(b"STARBAK4"),
         "{code:?}"
     );
     assert_eq!(place.left_behind().len(), before);

@@ -4,7 +4,7 @@
 
 use std::io::{self, Write};
 
-use star_client::{ClientError, ErrorCode, ListEntry, Object, ObjectReader, StarClient};
+use star_client::{ClientError, ErrorCode, ListEntry, Object, ObjectInfo, ObjectReader, StarClient};
 use star_core::{Clock, object::CHUNK_BYTES, planted::is_planted};
 use star_s3::restore::version_of_content;
 use tokio::task::{JoinHandle, spawn_blocking};
@@ -114,10 +114,20 @@ impl<'a, W: Write + Send + 'static> Copier<'a, W> {
         let Some(info) = entry.object.as_ref().filter(|info| info.version == version) else {
             return self.copy_one(&entry.key).await;
         };
+        if self.refer(&entry.key, info).await? {
+            return Ok(());
+        }
         self.sink.write(|writer| writer.begin(&entry.key, info)).await?;
         self.sink.append(&value).await?;
         self.count(info.size);
         Ok(())
+    }
+
+    /// Saves the content of a current version without its bytes, if the file has those already. Returns whether it has.
+    async fn refer(&mut self, key: &str, info: &ObjectInfo) -> Result<bool, Error> {
+        let is_saved = self.sink.write(|writer| writer.refer(key, info)).await?;
+        self.summary.objects += u64::from(is_saved);
+        Ok(is_saved)
     }
 
     /// Copies a key's latest object, or confirms that the key was deleted.
@@ -146,6 +156,10 @@ impl<'a, W: Write + Send + 'static> Copier<'a, W> {
         mut reader: ObjectReader,
         holds_now: bool,
     ) -> Result<Result<(), ClientError>, Error> {
+        // A large content shares its chunks with its copy, so the read of that has found any damage.
+        if self.refer(key, reader.info()).await? {
+            return Ok(Ok(()));
+        }
         if holds_now {
             // The read may succeed without a hold.
             let _ = reader.hold().await;
@@ -244,16 +258,16 @@ impl<W: Write + Send + 'static> Sink<W> {
     }
 
     /// Adds a record, or a part of one that is no larger than the buffer.
-    pub(super) async fn write(
+    pub(super) async fn write<T>(
         &mut self,
-        add: impl FnOnce(&mut Writer<Vec<u8>>) -> io::Result<()>,
-    ) -> Result<(), Error> {
+        add: impl FnOnce(&mut Writer<Vec<u8>>) -> io::Result<T>,
+    ) -> Result<T, Error> {
         let failed = |error: io::Error| unwritable(&self.name, error);
-        add(&mut self.writer).map_err(failed)?;
+        let added = add(&mut self.writer).map_err(failed)?;
         if self.writer.get_mut().len() >= BUFFER_BYTES {
             let (out, empty) = (&mut self.writing).await.unwrap_or_else(|error| Err(error.into())).map_err(failed)?;
             self.writing = start_write(out, std::mem::replace(self.writer.get_mut(), empty));
         }
-        Ok(())
+        Ok(added)
     }
 }

@@ -1,4 +1,4 @@
-//! The frames of format 3: `file id (8) | offset (8) | records before (8) | kind (1) | body length (4) | body | checksum (8)`.
+//! The frames of a backup: `file id (8) | offset (8) | records before (8) | kind (1) | body length (4) | body | checksum (8)`.
 
 use bytes::Buf;
 use star_core::{
@@ -8,7 +8,7 @@ use star_core::{
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{ObjectHeader, Window};
-use crate::Error;
+use crate::{Error, migrate::FORMAT_3};
 
 const HEADER_BYTES: usize = 29;
 pub(super) const CHECKSUM_BYTES: usize = 8;
@@ -17,7 +17,7 @@ pub(super) const EMPTY_FRAME_BYTES: usize = HEADER_BYTES + CHECKSUM_BYTES;
 /// Far more than the longest key and the largest attributes need.
 pub(super) const FRAME_BYTES_MAX: usize = 1 << 20;
 /// The format version. No frame of another format is valid in this one.
-const CHECKSUM_SEED: u64 = 3;
+const CHECKSUM_SEED: u64 = 4;
 
 /// The file that a frame belongs to, and its place there.
 #[derive(Clone, Copy, Debug)]
@@ -43,8 +43,15 @@ pub(crate) struct Origin {
 impl Origin {
     /// Returns what a file stores of a cluster's id.
     pub(crate) fn hash_of(cluster: &str) -> u64 {
-        xxh3_64_with_seed(cluster.as_bytes(), CHECKSUM_SEED)
+        xxh3_64_with_seed(cluster.as_bytes(), 3)
     }
+}
+
+/// The offsets of an earlier object's frame and of its value.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Shared {
+    pub(super) frame: u64,
+    pub(super) value: u64,
 }
 
 #[derive(Debug)]
@@ -53,6 +60,8 @@ pub(super) enum Body {
     Start(Option<Origin>),
     /// The value follows the frame.
     Object(ObjectHeader),
+    /// An object that has the value of an earlier one.
+    Reference(ObjectHeader, Shared),
     Omitted {
         key: String,
         reason: String,
@@ -85,7 +94,8 @@ impl Frame {
         }
         let Some(frame) = window.exactly(position, length)? else { return Ok(None) };
         let (checked, mut checksum) = frame.split_at(length - CHECKSUM_BYTES);
-        if checksum.get_u64_le() != xxh3_64_with_seed(checked, CHECKSUM_SEED) {
+        let checksum = checksum.get_u64_le();
+        if [CHECKSUM_SEED, FORMAT_3.1].into_iter().all(|seed| checksum != xxh3_64_with_seed(checked, seed)) {
             return Ok(None);
         }
         Ok(Body::decode(kind, &checked[HEADER_BYTES..]).map(|body| Self { place, body, length: length as u64 }))
@@ -95,7 +105,7 @@ impl Frame {
 impl Body {
     /// Returns whether the frame stands for an object that is saved or missing.
     pub(super) fn is_record(&self) -> bool {
-        matches!(self, Self::Object(_) | Self::Omitted { .. } | Self::Gap(_))
+        matches!(self, Self::Object(_) | Self::Reference(..) | Self::Omitted { .. } | Self::Gap(_))
     }
 
     /// Returns the whole frame.
@@ -110,11 +120,14 @@ impl Body {
                 }
                 1
             }
-            Self::Object(ObjectHeader { key, info }) => {
-                body.extend(info.version.0.to_le_bytes());
-                put_text(&mut body, key);
-                body.extend(NewTrailer::new(info.clone(), Vec::new()).append_to(&[]));
+            Self::Object(header) => {
+                put_header(&mut body, header);
                 2
+            }
+            Self::Reference(header, Shared { frame, value }) => {
+                body.extend([frame.to_le_bytes(), value.to_le_bytes()].as_flattened());
+                put_header(&mut body, header);
+                7
             }
             Self::Omitted { key, reason } => {
                 put_text(&mut body, key);
@@ -145,11 +158,7 @@ impl Body {
                 is_open: body.try_get_u8().is_ok_and(|flag| flag == 1),
                 cluster: body.try_get_u64_le().ok(),
             })),
-            2 => {
-                let version = Version(body.try_get_u64_le().ok()?);
-                let key = take_text(&mut body)?;
-                Self::Object(ObjectHeader { key, info: Trailer::split(body)?.1.info(version) })
-            }
+            2 => Self::Object(take_header(body)?),
             3 => Self::Omitted { key: take_text(&mut body)?, reason: take_text(&mut body)? },
             4 => Self::Gap(take_text(&mut body)?),
             5 => Self::Keys {
@@ -157,9 +166,25 @@ impl Body {
                 keys: std::iter::from_fn(|| take_text(&mut body)).collect(),
             },
             6 => Self::End,
+            7 => {
+                let shared = Shared { frame: body.try_get_u64_le().ok()?, value: body.try_get_u64_le().ok()? };
+                Self::Reference(take_header(body)?, shared)
+            }
             _ => return None,
         })
     }
+}
+
+fn put_header(body: &mut Vec<u8>, ObjectHeader { key, info }: &ObjectHeader) {
+    body.extend(info.version.0.to_le_bytes());
+    put_text(body, key);
+    body.extend(NewTrailer::new(info.clone(), Vec::new()).append_to(&[]));
+}
+
+fn take_header(mut body: &[u8]) -> Option<ObjectHeader> {
+    let version = Version(body.try_get_u64_le().ok()?);
+    let key = take_text(&mut body)?;
+    Some(ObjectHeader { key, info: Trailer::split(body)?.1.info(version) })
 }
 
 fn put_text(body: &mut Vec<u8>, text: &str) {

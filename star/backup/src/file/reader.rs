@@ -1,15 +1,15 @@
-//! Detects the format of a backup, and reads it. In format 3, it resynchronizes after damage.
+//! Detects the format of a backup, and reads it. From format 3 on, it resynchronizes after damage.
 
 use std::{collections::VecDeque, ops::Range};
 
 use super::{
     FileValue, Input, MAGIC, NamedInput, ObjectHeader, Window,
-    frame::{Body, EMPTY_FRAME_BYTES, Frame, Place},
-    value::{Block, Suffix, rest_of_block},
+    frame::{Body, EMPTY_FRAME_BYTES, Frame, Place, Shared},
+    value::{BLOCK_BYTES, Block, Suffix, rest_of_block},
 };
 use crate::{
     Error, Flaw,
-    migrate::{OldReader, has_old_magic},
+    migrate::{FORMAT_3, OldReader, has_old_magic},
 };
 
 /// An object in a backup.
@@ -19,7 +19,7 @@ pub struct Record<'a> {
     pub header: ObjectHeader,
     /// Its value.
     pub value: FileValue<'a>,
-    /// The bytes of the file that hold both.
+    /// The bytes of the file that hold both, unless the value is that of an earlier object.
     pub range: Range<u64>,
 }
 
@@ -32,7 +32,7 @@ pub enum Item<'a> {
     Flaw(Flaw),
 }
 
-/// A reader of a backup of any format. In format 3, it continues after damage.
+/// A reader of a backup of any format. From format 3 on, it continues after damage.
 pub struct Reader<'a>(Format<'a>);
 
 enum Format<'a> {
@@ -54,7 +54,7 @@ impl<'a> Reader<'a> {
     fn open(input: &'a dyn Input, name: &'a str, searches: bool) -> Result<Self, Error> {
         let mut window = Window::new(NamedInput { input, name })?;
         let magic = window.exactly(0, MAGIC.len())?.unwrap_or_default().to_vec();
-        // Frames decide before the magic does: one flipped bit turns its 3 into a 1 or a 2.
+        // Frames decide before the magic does: one flipped bit turns a 3 into a 1 or a 2.
         let mut file_id = file_id_at(&mut window, MAGIC.len() as u64)?;
         if file_id.is_none() {
             let last = window.size.saturating_sub(EMPTY_FRAME_BYTES as u64);
@@ -69,9 +69,10 @@ impl<'a> Reader<'a> {
             }
         }
         let name = name.to_owned();
+        let has_magic = magic == MAGIC || magic == FORMAT_3.0;
         match file_id {
-            Some(file_id) => Ok(Self(Format::Frames(Box::new(Scanner::new(window, file_id, magic == MAGIC)?)))),
-            None if magic == MAGIC => Err(Error::Truncated { name }),
+            Some(file_id) => Ok(Self(Format::Frames(Box::new(Scanner::new(window, file_id, has_magic)?)))),
+            None if has_magic => Err(Error::Truncated { name }),
             None if magic.starts_with(&MAGIC[..7]) => Err(Error::NewerFormat { name }),
             None => Err(Error::NotABackup { name }),
         }
@@ -220,6 +221,7 @@ impl<'a> Scanner<'a> {
         match body {
             Body::Start(origin) => self.origin = origin,
             Body::Object(header) => self.read_value(start, place, header)?,
+            Body::Reference(header, shared) => self.read_shared_value(start, place, header, shared)?,
             Body::Omitted { key, reason } => self.report(Flaw::Omitted { key, reason }),
             Body::Gap(reason) => self.report(Flaw::Gap(reason)),
             Body::Keys { first_record, keys } => self.name_lost_records(first_record, keys),
@@ -250,6 +252,31 @@ impl<'a> Scanner<'a> {
             offset += length as u64;
         }
         self.items.push_back(Item::Object(Record { header, value, range: start..self.position }));
+        Ok(())
+    }
+
+    /// Verifies the value of a reference. If a copy of the file has shifted the reference, the value may have moved with it.
+    fn read_shared_value(
+        &mut self,
+        start: u64,
+        place: Place,
+        header: ObjectHeader,
+        shared: Shared,
+    ) -> Result<(), Error> {
+        let size = header.info.size;
+        let suffix = Suffix::Checksum(Place { offset: shared.frame, ..place });
+        let stored = size.saturating_add(size.div_ceil(BLOCK_BYTES) * suffix.bytes() as u64);
+        let moved = self.is_shifted.then(|| shared.value.wrapping_add(start).wrapping_sub(place.offset));
+        for position in moved.into_iter().chain([shared.value]).filter(|at| at.saturating_add(stored) <= start) {
+            let value = FileValue { file: self.window.file, start: position, size, suffix };
+            match (0..size).step_by(BLOCK_BYTES as usize).try_for_each(|offset| value.read_at(offset).map(drop)) {
+                Err(Error::Changed { .. }) => continue,
+                read => read?,
+            }
+            self.items.push_back(Item::Object(Record { header, value, range: start..self.position }));
+            return Ok(());
+        }
+        self.report(Flaw::DamagedRecord(header.key));
         Ok(())
     }
 

@@ -117,17 +117,60 @@ fn objects_survive_a_round_trip() {
 }
 
 #[test]
-fn format_3_is_stable() {
+fn formats_3_and_4_are_stable() {
+    let object = object("k", 7, Encoding::Json, b"[2]");
+    let mut writer = Writer::with_id(Vec::new(), u64::from_le_bytes(*b"file  id")).unwrap();
+    add(&mut writer, &object);
+    writer.omit("o", "why").and_then(|()| writer.gap("gap")).unwrap();
+    assert_eq!(writer.finish().unwrap(), sample_file(4));
+    for found in [3, 4].map(|format| read(&sample_file(format))) {
+        assert_eq!(found.objects, std::slice::from_ref(&object));
+        assert_eq!(found.flaws, [Flaw::Omitted { key: "o".into(), reason: "why".into() }, Flaw::Gap("gap".into())]);
+    }
+}
+
+#[test]
+fn a_content_refers_to_the_last_complete_copy() {
+    let value = pattern(BLOCK_BYTES + 5);
+    let described = |key: &str, more: &str| {
+        let mut object = raw(key, &value);
+        let entry = format!(r#"{{"of":[{},0],"etag":"e"{more}}}"#, value.len());
+        object.0.info.attributes.metadata.insert("s3:".into(), entry);
+        object
+    };
+    let copy = described("b/k", r#","content_id":"c""#);
+    let content = described(&[star_core::object::SYSTEM_PREFIX, "b/#version/k/c"].concat(), "");
+    let mut writer = Writer::new(Vec::new()).unwrap();
+    writer.begin(&copy.0.key, &copy.0.info).and_then(|()| writer.abandon()).unwrap();
+    assert!(!writer.refer(&content.0.key, &content.0.info).unwrap());
+    add(&mut writer, &copy);
+    assert!(writer.refer(&content.0.key, &content.0.info).unwrap());
+    let mut file = writer.finish().unwrap();
+    let found = read(&file);
+    assert!(found.objects == [copy.clone(), content.clone()] && found.flaws.is_empty());
+
+    // Bytes that are inserted before or after the value cost nothing.
+    for range in &found.ranges {
+        let (before, after) = file.split_at(range.start as usize);
+        assert!(read(&[before, b"more", after].concat()).objects == found.objects);
+    }
+    file[found.ranges[0].end as usize - 9] ^= 1;
+    let damaged = read(&file);
+    assert!(damaged.objects.is_empty() && damaged.named() == [&copy.0.key, &content.0.key]);
+}
+
+/// Returns the bytes that the specification gives for an object, an omitted one, and a gap.
+fn sample_file(format: u64) -> Vec<u8> {
     let hash = xxhash_rust::xxh3::xxh3_64;
     let id = u64::from_le_bytes(*b"file  id");
-    let mut wanted = b"STARBAK3".to_vec();
+    let mut wanted = format!("STARBAK{format}").into_bytes();
     let frame = |file: &mut Vec<u8>, records: u64, kind: u8, body: &[u8]| {
         let start = file.len();
         file.extend([id, start as u64, records].map(u64::to_le_bytes).as_flattened());
         file.push(kind);
         file.extend((body.len() as u32).to_le_bytes());
         file.extend(body);
-        file.extend(xxhash_rust::xxh3::xxh3_64_with_seed(&file[start..], 3).to_le_bytes());
+        file.extend(xxhash_rust::xxh3::xxh3_64_with_seed(&file[start..], format).to_le_bytes());
     };
     frame(&mut wanted, 0, 1, b"");
     let trailer = [&[0, 0, 0, 3][..], &[0; 23], &[3, 0, 0, 0, 1, 0, 0, 0]].concat();
@@ -138,15 +181,7 @@ fn format_3_is_stable() {
     frame(&mut wanted, 2, 4, b"\x03\0\0\0gap");
     frame(&mut wanted, 3, 5, b"\0\0\0\0\0\0\0\0\x01\0\0\0k\x01\0\0\0o\0\0\0\0");
     frame(&mut wanted, 3, 6, b"");
-
-    let object = object("k", 7, Encoding::Json, b"[2]");
-    let mut writer = Writer::with_id(Vec::new(), id).unwrap();
-    add(&mut writer, &object);
-    writer.omit("o", "why").and_then(|()| writer.gap("gap")).unwrap();
-    assert_eq!(writer.finish().unwrap(), wanted);
-    let found = read(&wanted);
-    assert_eq!(found.objects, [object]);
-    assert_eq!(found.flaws, [Flaw::Omitted { key: "o".into(), reason: "why".into() }, Flaw::Gap("gap".into())]);
+    wanted
 }
 
 #[test]
@@ -176,7 +211,7 @@ fn other_files_are_refused() {
     for bytes in [&b""[..], b"STAR", &[0; 5000], &inside] {
         assert!(matches!(try_read(&bytes), Err(Error::NotABackup { .. })));
     }
-    assert!(matches!(try_read(&&b"STARBAK4 and its records"[..]), Err(Error::NewerFormat { .. })));
+    assert!(matches!(try_read(&&b"STARBAK5 and its records"[..]), Err(Error::NewerFormat { .. })));
 }
 
 #[test]

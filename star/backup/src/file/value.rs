@@ -31,7 +31,7 @@ pub(crate) enum Suffix {
     Nothing,
     /// Format 2: 1, or 0 if the record is abandoned.
     Mark,
-    /// Format 3: the checksum for this record, or its complement if the record is abandoned.
+    /// Since format 3: the checksum for this record, or its complement if the record is abandoned.
     Checksum(Place),
 }
 

@@ -1,16 +1,20 @@
-//! Writes format 3.
+//! Writes format 4.
 
 use std::{
-    collections::VecDeque,
+    collections::{BTreeMap, VecDeque},
     io::{self, Write},
 };
 
-use star_core::{object::ObjectInfo, session::random_number};
-use xxhash_rust::xxh3::Xxh3;
+use star_core::{
+    object::{ObjectInfo, is_system},
+    session::random_number,
+};
+use star_s3::restore::{content_of_copy, stored_etag};
+use xxhash_rust::xxh3::{Xxh3, xxh3_128};
 
 use super::{
     MAGIC, ObjectHeader, Origin,
-    frame::{Body, FRAME_BYTES_MAX, Place},
+    frame::{Body, FRAME_BYTES_MAX, Place, Shared},
     value::{block_checksum, rest_of_block},
 };
 
@@ -18,6 +22,14 @@ use super::{
 const KEY_LIST_BYTES: usize = 32 << 10;
 /// The least distance between a record and the copy of its key, except at the end of the file. A smaller hole leaves one of them.
 const KEY_LIST_DISTANCE: u64 = 4 << 20;
+
+/// A smaller value is not worth the memory for a reference.
+const SHARED_BYTES_MIN: u64 = 1 << 10;
+
+/// Identifies the bytes of a version, by the key of its content and by its description.
+fn content_id(key: &str, info: &ObjectInfo) -> u128 {
+    xxh3_128(format!("{key:?} {} {:?}", info.size, stored_etag(info)).as_bytes())
+}
 
 /// A streaming writer of a backup. It never seeks, so the output may be a pipe.
 pub struct Writer<W> {
@@ -30,6 +42,9 @@ pub struct Writer<W> {
     written: u64,
     /// The hash of the current block so far.
     block: Xxh3,
+    /// The objects that are copies of versions whose contents are still to come, by [`content_id`], and the id of the current one.
+    copies: BTreeMap<u128, Shared>,
+    copy: Option<u128>,
     /// The keys of the latest records, and their encoded size.
     keys: Vec<String>,
     keys_bytes: usize,
@@ -62,6 +77,8 @@ impl<W: Write> Writer<W> {
             size: 0,
             written: 0,
             block: Xxh3::new(),
+            copies: BTreeMap::new(),
+            copy: None,
             keys: Vec::new(),
             keys_bytes: 0,
             key_lists: VecDeque::new(),
@@ -80,7 +97,19 @@ impl<W: Write> Writer<W> {
         self.object = self.write_record(key, &Body::Object(ObjectHeader::new(key.to_owned(), info.clone())))?;
         self.size = info.size;
         self.written = 0;
+        self.copy =
+            content_of_copy(key, info).filter(|_| info.size >= SHARED_BYTES_MIN).map(|key| content_id(&key, info));
+        self.copies.extend(self.copy.map(|id| (id, Shared { frame: self.object.offset, value: self.next.offset })));
         Ok(())
+    }
+
+    /// Adds the content of a version as a reference, if an earlier object was its copy. Returns whether it has done so.
+    pub(crate) fn refer(&mut self, key: &str, info: &ObjectInfo) -> io::Result<bool> {
+        let may_be_shared = is_system(key) && info.size >= SHARED_BYTES_MIN;
+        let Some(shared) = may_be_shared.then(|| self.copies.remove(&content_id(key, info))).flatten() else {
+            return Ok(false);
+        };
+        self.write_record(key, &Body::Reference(ObjectHeader::new(key.to_owned(), info.clone()), shared)).map(|_| true)
     }
 
     /// Writes the next bytes of the current value.
@@ -106,6 +135,9 @@ impl<W: Write> Writer<W> {
     pub fn abandon(&mut self) -> io::Result<()> {
         if self.written == self.size {
             return Err(io::Error::other("a complete object cannot be abandoned"));
+        }
+        if let Some(id) = self.copy {
+            self.copies.remove(&id);
         }
         self.write_value(&vec![0; rest_of_block(self.written, self.size)])?;
         let checksum = self.end_block();
