@@ -211,7 +211,7 @@ class Site:
         return measure_command(words, self.directory, self.variables | target.variables, must_die)
 
     def restore(self, target: Target) -> Usage:
-        """Follows docs/operate/restore-site.md."""
+        """Follows docs/operate/restore.md."""
         self.star("repo", "site", "site", "--repo", target.url, variables=target.variables)
         for name in ("config.toml", "keys"):
             (self.directory / "site" / name).rename(self.directory / name)

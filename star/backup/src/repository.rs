@@ -17,6 +17,7 @@ mod parallel;
 mod prune;
 mod retention;
 mod runs;
+mod search;
 pub mod storage;
 mod verify;
 
@@ -34,6 +35,7 @@ pub use self::{
     prune::{PruneOptions, Pruned},
     retention::Retention,
     runs::{Run, RunState},
+    search::{Search, Sighting},
     verify::{Finding, Verified, VerifyOptions},
 };
 use self::{
@@ -124,16 +126,21 @@ impl Repository {
     ///
     /// It does not choose between the runs of several clusters.
     pub fn find_run(&self, name: Option<&str>, prefix: &str) -> Result<(RunId, RunRecord)> {
+        let Some(name) = name else { return self.find_latest_run(None, prefix) };
         let listing = self.read_contents()?.listing;
-        if let Some(name) = name {
-            let id = find_named(listing.iter().filter(|(_, files)| files.has_ended()).map(|(id, _)| *id), name)?;
-            return Ok((id, self.read_record(id)?.ok_or(RepositoryError::RunDamaged(id))?));
-        }
+        let id = find_named(listing.iter().filter(|(_, files)| files.has_ended()).map(|(id, _)| *id), name)?;
+        Ok((id, self.read_record(id)?.ok_or(RepositoryError::RunDamaged(id))?))
+    }
+
+    /// Returns the latest run with all keys of `prefix`, among those that had ended by `until_ms`.
+    pub fn find_latest_run(&self, until_ms: Option<u64>, prefix: &str) -> Result<(RunId, RunRecord)> {
+        let listing = self.read_contents()?.listing;
         let mut latest = None::<(RunId, RunRecord)>;
         let mut has_others = false;
         for (id, files) in listing.iter().rev().filter(|(_, files)| files.has_ended() && !files.is_cancelled()) {
             let unclear = |reason: String| Err(RepositoryError::UnclearRun(reason));
             let record = match self.read_record(*id) {
+                Ok(Some(record)) if until_ms.is_some_and(|until_ms| record.ended_ms > until_ms) => continue,
                 Ok(Some(record)) => record,
                 Ok(None) if latest.is_none() => {
                     return unclear(format!("both records of the latest run, {id}, are missing or damaged"));
@@ -165,7 +172,7 @@ impl Repository {
             }
         }
         latest.ok_or_else(|| match (has_others, prefix) {
-            (false, _) => RepositoryError::NoSuchRun("yet".to_owned()),
+            (false, _) => RepositoryError::NoSuchRun(until_ms.map_or("yet", |_| "by that time").to_owned()),
             (true, "") => RepositoryError::UnclearRun("every run has only a part of the keys".to_owned()),
             (true, _) => RepositoryError::UnclearRun(format!("no run has all keys that start with {prefix:?}")),
         })

@@ -12,10 +12,14 @@ mod sharing;
 use std::time::Duration;
 
 use bytes::Bytes;
-use star_core::{Version, object::CHUNK_BYTES, planted::is_planted};
+use star_core::{
+    Version,
+    object::{CHUNK_BYTES, is_system},
+    planted::is_planted,
+};
 use star_s3::{
     S3Error,
-    restore::{Role, classify, is_selected},
+    restore::{Role, classify, is_match, is_selected},
 };
 
 pub use self::{checked_file::CheckedFile, repository_run::RunSource, restorer::Restorer};
@@ -26,9 +30,15 @@ use crate::{Error, cluster_state, file::FileValue};
 pub struct Options {
     /// Selects the keys with this prefix, and their S3 records.
     pub prefix: String,
-    /// Replaces objects that differ. In a bucket with versions, the replaced object stays as a version.
+    /// Selects only the key that equals `prefix`.
+    pub is_one_key: bool,
+    /// Replaces `prefix` in every key. Only current objects are restored then.
+    pub new_name: Option<String>,
+    /// Makes the objects as they are in the backup, with or without versioning. It changes no setting of an existing bucket.
+    pub revert: bool,
+    /// Replaces objects and the settings of buckets. In a bucket with versions, the replaced object stays as a version.
     pub overwrite: bool,
-    /// Makes `overwrite` include the settings of a bucket that widen access, lift a limit or expire objects.
+    /// Replaces the settings of buckets, also those that widen access, lift a limit or expire objects.
     pub all_settings: bool,
     /// In buckets with versions, makes each key's version in the backup current, by adding a copy of it or a delete marker.
     pub make_current: bool,
@@ -44,6 +54,9 @@ impl Default for Options {
     fn default() -> Self {
         Self {
             prefix: String::new(),
+            is_one_key: false,
+            new_name: None,
+            revert: false,
             overwrite: false,
             all_settings: false,
             make_current: false,
@@ -73,12 +86,25 @@ impl Options {
         if !is_selected(key, &self.prefix) {
             return None;
         }
-        match classify(key).role {
+        let info = classify(key);
+        let is_of_key = match info.role {
+            Role::Bucket => info.bucket.is_some_and(|bucket| self.prefix.starts_with(&(bucket + "/"))),
+            _ => info.object.as_deref().unwrap_or(key) == self.prefix,
+        };
+        match info.role {
+            _ if self.is_one_key && !is_of_key => None,
             Role::Object => Some(Pass::Objects),
+            role if self.new_name.is_some() && role != Role::Bucket => None,
             Role::Versions => Some(Pass::Versions),
             Role::Transient => (self.only_damaged || replaces_history()).then_some(Pass::Versions),
             _ => Some(Pass::Contents),
         }
+    }
+
+    /// Returns whether a key shows that the selection is no typing error.
+    pub fn is_match(&self, key: &str) -> bool {
+        let needs_key = self.is_one_key || self.new_name.is_some();
+        is_match(key, &self.prefix) && (!needs_key || self.pass_of(key).is_some_and(|pass| pass != Pass::Contents))
     }
 }
 
@@ -227,14 +253,21 @@ pub enum Status {
 /// The number of outcomes of each kind.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Totals {
-    /// Restored or replaced.
+    /// The objects of users' keys that were written or made current.
     pub restored: u64,
-    /// Already in the cluster.
+    /// Those that the cluster had already.
     pub unchanged: u64,
+    /// The buckets whose settings were written.
+    pub buckets: u64,
+    /// The added entries of versions, and the written contents. Most versions have both.
+    entries: u64,
+    contents: u64,
     /// Skipped, because their keys hold different objects.
     pub conflicts: u64,
-    /// The conflicts that [`Options::overwrite`] would resolve.
+    /// The conflicts that [`Options::overwrite`] would resolve, except those of settings.
     pub replaceable: u64,
+    /// The conflicts of the settings of buckets.
+    pub other_settings: u64,
     /// Keys whose current version is not the backup's. Their versions are also counted by their own outcomes.
     pub not_current: u64,
     /// Keys that may have another current version, and that were too many to check in one restore. They have no outcome.
@@ -250,23 +283,42 @@ pub struct Totals {
 }
 
 impl Totals {
-    /// Returns the number of all outcomes.
-    pub fn all(&self) -> u64 {
-        let skipped = self.conflicts + self.not_current + self.withheld + self.expired + self.deleted;
-        self.restored + self.unchanged + skipped + self.failed
+    /// Returns the number of versions and delete markers that were added or repaired.
+    pub fn versions(&self) -> u64 {
+        self.entries.max(self.contents)
     }
 
-    fn count(&mut self, status: &Status) {
+    /// Corrects the totals for objects that had counted as unchanged, because the cluster had their versions.
+    fn count_returned(&mut self, objects: u64) {
+        self.restored += objects;
+        self.unchanged = self.unchanged.saturating_sub(objects);
+    }
+
+    fn count(&mut self, Outcome { key, version_id, status }: &Outcome) {
+        let role = || classify(key).role;
         match status {
-            Status::Restored | Status::Replaced | Status::MadeCurrent { .. } => self.restored += 1,
-            Status::NotCurrent { .. } => self.not_current += 1,
+            Status::Restored | Status::Replaced => match role() {
+                _ if version_id.is_some() => self.entries += 1,
+                Role::Object => self.restored += 1,
+                Role::Bucket => self.buckets += 1,
+                Role::Content => self.contents += 1,
+                Role::Versions => self.entries += 1,
+                _ => {}
+            },
+            Status::MadeCurrent { is_deleted: true } => self.restored += 1,
+            Status::MadeCurrent { is_deleted: false } => self.count_returned(1),
+            Status::NotCurrent { is_deleted_in_backup, .. } => {
+                self.not_current += 1;
+                self.unchanged = self.unchanged.saturating_sub(u64::from(!is_deleted_in_backup));
+            }
             Status::SettingsWithheld(_) => self.withheld += 1,
-            Status::Unchanged => self.unchanged += 1,
-            Status::Expired => self.expired += 1,
+            Status::Unchanged => self.unchanged += u64::from(version_id.is_none() && !is_system(key)),
+            Status::Expired => self.expired += u64::from(!is_system(key)),
             Status::DeletedDuringBackup => self.deleted += 1,
             Status::Conflict { is_replaceable, .. } => {
                 self.conflicts += 1;
-                self.replaceable += u64::from(*is_replaceable);
+                let count = if role() == Role::Bucket { &mut self.other_settings } else { &mut self.replaceable };
+                *count += u64::from(*is_replaceable);
             }
             Status::ContentMissing | Status::NotMerged(_) => self.failed += 1,
             Status::SettingsAssumed { .. } => {}

@@ -57,6 +57,10 @@ impl Interrupt {
         Arc::clone(&self.0)
     }
 
+    pub(crate) fn is_raised(&self) -> bool {
+        self.0.load(Ordering::SeqCst)
+    }
+
     pub(crate) fn raise(&self) {
         self.0.store(true, Ordering::SeqCst);
     }

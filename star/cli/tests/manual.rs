@@ -84,6 +84,11 @@ fn the_repository_examples_work() {
 }
 
 #[test]
+fn the_restore_examples_work() {
+    run_examples("docs/operate/restore.md");
+}
+
+#[test]
 fn the_security_examples_work() {
     run_examples("docs/operate/security.md");
 }

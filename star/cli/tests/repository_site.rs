@@ -1,4 +1,4 @@
-//! Restores a whole site from a backup repository, by the steps of `docs/operate/restore-site.md`.
+//! Restores a whole site from a backup repository, by the steps of `docs/operate/restore.md`.
 
 use std::{
     fs,
@@ -143,7 +143,7 @@ fn a_deleted_closed_site_comes_back_with_its_keys_denies_and_settings() {
         app[0]
     );
     assert!(is_match(&keys, &restored.stdout) && restored.stderr.contains("revoked after"), "{restored:#?}");
-    assert!(restored.stderr.contains("that is 1 object, and "), "{restored:#?}");
+    assert!(restored.stdout.contains("\n1 object and 1 bucket restored"), "{restored:#?}");
     assert_eq!(listed_without_uses(&cluster), listed);
     // The start has written the document once. After a further write, a failed attempt would look like a revocation.
     assert_eq!(cluster.security().values().map(|status| status.keys_revision).max(), Some(2));
@@ -282,7 +282,7 @@ fn a_deleted_single_process_site_comes_back_with_its_keys_and_its_port() {
     assert_eq!(gateway.put(&admin, "/star/k"), 404, "the restore creates the bucket");
     let restored = with_config(&["restore", "--site"]).expect(0);
     assert!(
-        restored.stdout.contains("restored 2 keys") && restored.stderr.contains("that is 1 object,"),
+        restored.stdout.contains("restored 2 keys") && restored.stdout.contains("\n1 object, 1 version and "),
         "{restored:#?}"
     );
     assert!(gateway.get(&admin, "/star?versioning").contains("Enabled"));

@@ -4,6 +4,7 @@
 //! next: the roles [`Role::Bucket`], [`Role::Data`] and [`Role::Content`], then [`Role::Object`], and then [`Role::Versions`].
 //! [`Merger::settle_current`] then finds the keys whose current version is not the backup's.
 
+mod attributes;
 pub(crate) mod contents;
 mod current;
 
@@ -20,6 +21,7 @@ use star_core::{object::SYSTEM_PREFIX, planted::is_planted};
 
 use self::current::Differences;
 pub use self::{
+    attributes::{detach, remove_write_details},
     contents::{content_of_copy, relocate, stored_etag},
     current::{CurrentOutcome, CurrentStatus},
 };
@@ -162,7 +164,7 @@ pub struct MergeOptions {
     pub overwrite: bool,
     /// Whether `overwrite` includes settings that widen access, lift a limit or expire objects.
     pub all_settings: bool,
-    /// Whether an existing bucket stays as it is in any case, because only some of its keys are restored.
+    /// Whether an existing bucket stays as it is in any case, because only its keys are restored.
     pub keeps_settings: bool,
     /// Whether to add a version to each key whose current version is not the backup's.
     pub make_current: bool,
@@ -243,8 +245,8 @@ pub enum VersionStatus {
 pub struct Merger {
     store: Store,
     options: MergeOptions,
-    /// `None` for a name without a versioned bucket.
-    versioned: RefCell<BTreeMap<String, Option<Rc<Bucket>>>>,
+    /// `None` for a name without a bucket.
+    buckets: RefCell<BTreeMap<String, Option<Rc<Bucket>>>>,
     missing: RefCell<MissingObjects>,
     started_ms: Cell<Option<u64>>,
     last_record_ms: Cell<Option<u64>>,
@@ -287,7 +289,7 @@ impl Merger {
         Self {
             store: Store::new(client.clone()),
             options,
-            versioned: RefCell::default(),
+            buckets: RefCell::default(),
             missing: RefCell::default(),
             started_ms: Cell::default(),
             last_record_ms: Cell::default(),
@@ -344,7 +346,8 @@ impl Merger {
 
     /// Returns whether `key` is a record of versions that its bucket cannot take without a change of its settings.
     pub async fn needs_versioning(&self, key: &str) -> Result<bool, S3Error> {
-        let is_of_versions = |record: &KeyInfo| self.options.keeps_settings && record.object.is_some();
+        let is_of_versions =
+            |record: &KeyInfo| self.options.keeps_settings && record.object.is_some() && record.role != Role::Data;
         let Some(name) = Some(classify(key)).filter(is_of_versions).and_then(|record| record.bucket) else {
             return Ok(false);
         };
@@ -354,7 +357,7 @@ impl Merger {
     /// Says that the backup has an object under `key` which is not restored, so that the key does not count as deleted.
     pub fn skip_object(&self, key: &str) {
         let Some((bucket, rest)) = key.split_once('/') else { return };
-        if !matches!(self.versioned.borrow().get(bucket), Some(None)) {
+        if self.buckets.borrow().get(bucket).is_none_or(|known| known.as_ref().is_some_and(|it| it.is_versioned())) {
             self.differences.borrow_mut().add_object(&Name::listed(bucket, rest), SavedObject::Version);
         }
     }
@@ -373,6 +376,31 @@ impl Merger {
             self.differences.borrow_mut().add(name, version);
         }
         Ok(plan)
+    }
+
+    /// Makes lifecycle rules count the age of an object, or of a version's content, from `time_ms`.
+    pub async fn set_restore_time(&self, key: &str, info: &mut ObjectInfo, time_ms: u64) {
+        if Records::parse(key).is_some_and(|record| record.kind == Records::Versions) {
+            attributes::set_restore_time(&mut info.attributes, time_ms, true);
+        } else if let Some((name, rest)) = key.split_once('/').filter(|(name, _)| check_bucket_name(name).is_ok()) {
+            // `plan_object` reports a bucket that cannot be read.
+            let bucket = self.find_bucket(name).await.ok().flatten();
+            let may_expire = bucket.is_some_and(|bucket| bucket.rules().iter().any(|rule| rule.counts_days(rest)));
+            attributes::set_restore_time(&mut info.attributes, time_ms, may_expire);
+        }
+    }
+
+    /// Creates the bucket of the keys that start with `prefix`, with default settings. Returns its record's key if it was missing.
+    pub async fn create_bucket(&self, prefix: &str) -> Result<Option<String>, S3Error> {
+        let Some((name, _)) = prefix.split_once('/').filter(|(name, _)| check_bucket_name(name).is_ok()) else {
+            return Ok(None);
+        };
+        let is_new = if self.options.dry_run {
+            self.store.buckets().find(name).await?.is_none()
+        } else {
+            Box::pin(self.store.buckets().create(name, None, false, true)).await?
+        };
+        Ok(is_new.then(|| Records::Bucket.key(name, "")))
     }
 
     /// Keeps the object of a key in a versioned bucket as a version. Call it before replacing that object.
@@ -427,7 +455,7 @@ impl Merger {
         }
         let (outcome, bucket) = self.store.buckets().versioned_bucket(name, needs_lock, self.options).await?;
         // After a dry run's change, only the cache has the settings.
-        let cached = self.versioned.borrow().get(name).cloned().flatten();
+        let cached = self.buckets.borrow().get(name).cloned().flatten().filter(|cached| cached.is_versioned());
         let is_known = self.options.dry_run && cached.is_some_and(|cached| cached.has_object_lock || !needs_lock);
         if outcome != Merged::Unchanged && !is_known {
             let key = Records::Bucket.key(name, "");
@@ -444,21 +472,24 @@ impl Merger {
     }
 
     async fn versioned_bucket(&self, name: &str) -> Result<Option<Rc<Bucket>>, S3Error> {
-        let cached = self.versioned.borrow().get(name).cloned();
-        match cached {
-            Some(found) => Ok(found),
-            None => Ok(self.remember(name, self.store.buckets().find(name).await?)),
-        }
+        Ok(self.find_bucket(name).await?.filter(|bucket| bucket.is_versioned()))
     }
 
-    fn remember(&self, name: &str, bucket: Option<Rc<Bucket>>) -> Option<Rc<Bucket>> {
-        let versioned = bucket.filter(|bucket| bucket.is_versioned());
-        let mut cache = self.versioned.borrow_mut();
+    async fn find_bucket(&self, name: &str) -> Result<Option<Rc<Bucket>>, S3Error> {
+        if let Some(cached) = self.buckets.borrow().get(name) {
+            return Ok(cached.clone());
+        }
+        let found = self.store.buckets().find(name).await?;
+        self.remember(name, found.clone());
+        Ok(found)
+    }
+
+    fn remember(&self, name: &str, bucket: Option<Rc<Bucket>>) {
+        let mut cache = self.buckets.borrow_mut();
         if cache.len() >= CACHED_BUCKETS_MAX {
             cache.clear();
         }
-        cache.insert(name.to_owned(), versioned.clone());
-        versioned
+        cache.insert(name.to_owned(), bucket);
     }
 
     /// Decides whether a key needs a check, after its `entries` were merged with these `outcomes`.
@@ -513,6 +544,11 @@ impl Merger {
             Some(CurrentOutcome { object: name.as_str().to_owned(), status: status.transpose()? })
         };
         Some(join_all(batch.into_iter().map(settle)).await.into_iter().flatten().collect())
+    }
+
+    /// Returns the number of keys whose object has come back because its version was added.
+    pub fn returned_keys(&self) -> u64 {
+        self.differences.borrow().returned
     }
 
     /// Returns the number of keys that may have another current version, and that were too many to check.

@@ -57,7 +57,7 @@ def listed(done: subprocess.CompletedProcess[str], status: str) -> list[str]:
 def leave_newer(gateway: Gateway, *flags: str) -> str:
     """Restores `file` where newer versions stay current, and returns the summary."""
     done = attempt(gateway, "restore", "file", *flags)
-    assert done.returncode == 1 and "use --make-current" in done.stderr, done.stderr
+    assert done.returncode == 1 and "use --revert" in done.stderr, done.stderr
     return done.stdout
 
 

@@ -239,7 +239,7 @@ def test_a_native_write_is_restored_below_newer_changes(tmp_path: Path, flags: l
         # A listing records the delete.
         assert len(bucket.markers()) == 1
 
-        assert leave_newer(gateway, *flags).startswith("4 objects restored")
+        assert leave_newer(gateway, *flags).startswith("0 objects and 4 versions restored")
         assert bucket.keys() == ["large", "native", "only"]
         assert bodies(bucket, "deleted") == [b"saved", b"first"]
         assert bodies(bucket, "large") == [b"newer", large, b"first"]

@@ -365,3 +365,40 @@ def test_commands_use_the_time_of_the_cluster(right: Gateway, clock: Clock, tmp_
     clock.shift(-SKEW)
     star("s3", "rollback", bucket.name, "--to", "0s")
     assert bucket.keys() == ["k"]
+
+
+def test_lifecycle_rules_count_from_a_restore(tmp_path: Path, clock: Clock) -> None:
+    """A day lasts a second, and the saved objects are `SKEW` days old."""
+
+    def set_rules(bucket: Bucket, days: int) -> None:
+        """The last rule expires `~`, which so shows the end of a scan."""
+        actions = {"Expiration": {"Days": days}, "NoncurrentVersionExpiration": {"NoncurrentDays": days}}
+        rules = [
+            {"ID": prefix, "Status": "Enabled", "Filter": {"Prefix": prefix}, **action}
+            for prefix, action in {"k": actions, "~": {"Expiration": {"Days": 1}}}.items()
+        ]
+        bucket.put_bucket_lifecycle_configuration(LifecycleConfiguration={"Rules": rules})
+
+    clock.shift(-SKEW)
+    with single(tmp_path, **clock.variables) as gateway:
+        s3 = gateway.client()
+        plain, kept = Bucket.create(s3, "plain"), Bucket.create(s3, "kept").set_versioning()
+        gateway.native().set("plain/k-native", b"native")
+        for bucket in (plain, kept, kept):
+            bucket.put("k")
+            set_rules(bucket, SKEW - 10)
+        modified = plain.head("k")["LastModified"]
+        gateway.star("backup", "file")
+    with single(tmp_path, "--lifecycle-day", "1s") as gateway:
+        plain, kept = Bucket(gateway.client(), "plain"), Bucket(gateway.client(), "kept")
+        gateway.star("restore", "file")
+        for bucket in (plain, kept):
+            bucket.put("~")
+        wait_until(lambda: "~" not in plain.keys() + kept.keys())
+        assert (plain.keys(), kept.keys(), len(kept.versions(Prefix="k"))) == (["k", "k-native"], ["k"], 2)
+        assert plain.head("k")["LastModified"] == modified
+        assert "restored_ms" in gateway.star("stat", "plain/k-native", "--json")
+        assert gateway.star("restore", "file").startswith("0 objects restored")
+        for bucket in (plain, kept):
+            set_rules(bucket, 1)
+        wait_until(lambda: not plain.keys() and not kept.versions(Prefix="k"))

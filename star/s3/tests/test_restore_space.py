@@ -99,7 +99,8 @@ def test_a_damaged_chunk_is_repaired_for_all_that_share_it(tmp_path: Path) -> No
     for body in wanted.values():
         assert [path for path in tmp_path.glob("data/journal/*/*/values-*") if flip(path, body[:32])]
     with single(tmp_path, "--data", "data", stars(7)) as gateway:
-        assert gateway.star("restore", "file", "--damaged", "--overwrite").startswith("6 objects restored")
+        summary = gateway.star("restore", "file", "--damaged", "--overwrite")
+        assert summary.startswith("2 objects and 4 versions restored")
         bucket = Bucket(gateway.client(), "docs")
         for key, body in wanted.items():
             assert [bucket.read(key), *bodies(bucket, key)] == [body] * 3

@@ -110,10 +110,18 @@ impl Segment {
 
     /// Returns `None` if both copies of its base or of its patch are unreadable.
     pub(crate) fn read(&self, packs: &Packs) -> Result<Option<Entries>> {
-        let Some(base) = read_either(packs, &self.base)? else { return Ok(None) };
+        self.read_with(|copies| read_either(packs, copies))
+    }
+
+    /// Like [`Self::read`], with another source of blobs.
+    pub(super) fn read_with(
+        &self,
+        mut read: impl FnMut(&[Blob; 2]) -> Result<Option<Bytes>>,
+    ) -> Result<Option<Entries>> {
+        let Some(base) = read(&self.base)? else { return Ok(None) };
         Ok(match &self.patch {
             None => Entries::decode(&base, None),
-            Some(copies) => read_either(packs, copies)?.and_then(|patch| Entries::decode(&base, Some(&patch))),
+            Some(copies) => read(copies)?.and_then(|patch| Entries::decode(&base, Some(&patch))),
         })
     }
 
@@ -132,7 +140,7 @@ impl Segment {
     }
 }
 
-fn read_either(packs: &Packs, copies: &[Blob; 2]) -> Result<Option<Bytes>> {
+pub(super) fn read_either(packs: &Packs, copies: &[Blob; 2]) -> Result<Option<Bytes>> {
     for copy in copies {
         if let Some(bytes) = packs.read(&[*copy])?.pop().flatten() {
             return Ok(Some(bytes));

@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use star_core::Version;
-use star_s3::restore::{MissingObjects, Role, classify, is_match};
+use star_s3::restore::{MissingObjects, Role, classify};
 
 use super::{Options, Pass, Restorer, Source, Value};
 use crate::{
@@ -76,7 +76,7 @@ impl<'a> CheckedFile<'a> {
                     on_progress(record.range.end);
                     file.highest_version = file.highest_version.max(record.header.info.version);
                     let ObjectHeader { key, info } = &record.header;
-                    file.has_matches = file.has_matches || is_match(key, &options.prefix);
+                    file.has_matches = file.has_matches || options.is_match(key);
                     if classify(key).role == Role::Versions {
                         file.last_record_ms = file.last_record_ms.max(info.modified_ms.unwrap_or(0));
                     }

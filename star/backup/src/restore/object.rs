@@ -13,7 +13,7 @@ use star_core::{
 };
 use star_s3::{
     S3Error,
-    restore::{Merger, NoncurrentVersion, Plan, relocate, remove_receipt, stored_etag},
+    restore::{Merger, NoncurrentVersion, Plan, relocate, remove_write_details, stored_etag},
 };
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
@@ -92,14 +92,13 @@ pub(super) enum Found {
 
 /// Returns whether two objects are equal if their bytes are. Versions and modification times only tell when they were written.
 pub(super) fn is_same_description(one: &ObjectInfo, other: &ObjectInfo) -> bool {
-    // The cluster's object may still have the receipt of its conditional write, which a restore drops.
-    let without_receipt = |info: &ObjectInfo| {
+    let without_details = |info: &ObjectInfo| {
         let mut attributes = info.attributes.clone();
-        remove_receipt(&mut attributes);
+        remove_write_details(&mut attributes);
         attributes
     };
     (one.size, one.encoding, one.expires_ms) == (other.size, other.encoding, other.expires_ms)
-        && (one.attributes == other.attributes || without_receipt(one) == without_receipt(other))
+        && (one.attributes == other.attributes || without_details(one) == without_details(other))
 }
 
 /// Returns whether an object has neither attributes nor an expiry time, so that it can be stored as by a SET.
@@ -126,6 +125,8 @@ pub(super) struct Target {
     pub(super) is_dry_run: bool,
     /// The generation of the new versions.
     pub(super) generation: u32,
+    /// The time that the cluster had reached at the start. The servers delete what expires later.
+    pub(super) began_ms: u64,
     pub(super) stars: u16,
     /// The longest value of one request.
     pub(super) value_bytes_max: u64,
@@ -143,9 +144,18 @@ impl Target {
         relocated.map_err(|error| wanted.failed(error.into()))
     }
 
-    /// Adapts an object to the versions of its key. Returns its final status if that fails.
+    /// Adapts an object to the cluster, and dates it for lifecycle rules. Returns its final status if that fails.
     pub(super) async fn plan(&self, wanted: &mut Wanted) -> Result<Option<Status>, Error> {
         self.relocate(wanted).await?;
+        let status = self.plan_version(wanted).await?;
+        if let Some(merger) = &self.merger {
+            merger.set_restore_time(&wanted.key, &mut wanted.info, self.began_ms).await;
+        }
+        Ok(status)
+    }
+
+    /// Adapts an object to the versions of its key.
+    async fn plan_version(&self, wanted: &mut Wanted) -> Result<Option<Status>, Error> {
         let Some(merger) = self.merger_of(wanted) else { return Ok(None) };
         match merger.plan_object(&wanted.key, &wanted.info).await {
             Ok(Plan::Ordinary) => {}

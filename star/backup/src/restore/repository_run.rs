@@ -4,7 +4,7 @@ use std::{cell::RefCell, sync::Arc};
 
 use bytes::Bytes;
 use star_core::Version;
-use star_s3::restore::{MissingObjects, content_of_copy, is_match};
+use star_s3::restore::{MissingObjects, content_of_copy};
 use tokio::{
     sync::mpsc,
     task::{JoinHandle, spawn_blocking},
@@ -102,7 +102,7 @@ impl<'a> RunSource<'a> {
                     }
                     Content::Saved { info, .. } => {
                         passes[pass as usize] = true;
-                        source.has_matches = source.has_matches || is_match(key, &options.prefix);
+                        source.has_matches = source.has_matches || options.is_match(key);
                         source.total_bytes = source.total_bytes.saturating_add(info.size);
                     }
                 }
@@ -127,6 +127,47 @@ impl<'a> RunSource<'a> {
     /// Returns the progress at the end of the restore.
     pub fn total_bytes(&self) -> u64 {
         self.total_bytes
+    }
+
+    /// Passes the current objects to `write`, which needs no cluster. It blocks. An unreadable value is a flaw, and no error.
+    pub fn extract(
+        &mut self,
+        mut write: impl FnMut(&ObjectHeader, &dyn Value) -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        let (read, mut batches) = self.batch_reader(Pass::Objects);
+        let reading = std::thread::spawn(read);
+        while let Some(batch) = batches.blocking_recv() {
+            for Item { header, extents, value } in batch {
+                let on_read = |offset| (self.on_progress)(self.done_bytes + offset);
+                let written = match value {
+                    Some(value) => value.and_then(|value| write(&header, &value)),
+                    None => write(&header, &LargeValue::new(&self.packs, &extents, &on_read)),
+                };
+                self.done_bytes = self.done_bytes.saturating_add(header.info.size);
+                (self.on_progress)(self.done_bytes);
+                match written {
+                    Err(error) if is_unreadable(&error) => self.report_damage(Flaw::DamagedRecord(header.key))?,
+                    written => written?,
+                }
+            }
+        }
+        self.end_pass(reading.join().expect("the reader does not panic")?)
+    }
+
+    /// Returns the work of another thread, and the batches that it reads.
+    fn batch_reader(
+        &self,
+        pass: Pass,
+    ) -> (impl FnOnce() -> Result<Vec<Flaw>, RepositoryError> + use<>, mpsc::Receiver<Vec<Item>>) {
+        let (sender, batches) = mpsc::channel(1);
+        let reader = BatchReader { packs: Arc::clone(&self.packs), options: self.options.clone(), pass, sender };
+        let segments = self.segments[pass as usize].clone();
+        (move || reader.run(&segments), batches)
+    }
+
+    fn end_pass(&mut self, lost: Vec<Flaw>) -> Result<(), Error> {
+        lost.into_iter().for_each(|flaw| self.report(flaw));
+        if self.missing.is_empty() { Ok(()) } else { Ok(self.repository.check_kept(self.id)?) }
     }
 
     /// Records the damage that the restore has met in the repository, so that the next backup replaces those values. It blocks.
@@ -182,11 +223,8 @@ impl Source for RunSource<'_> {
     async fn supply(&mut self, restorer: &mut Restorer<'_>) -> Result<(), Error> {
         restorer.set_missing(&self.missing);
         restorer.describe_backup(Some(self.started_ms), self.last_record_ms, self.missing.is_empty());
-        let (sender, mut batches) = mpsc::channel(1);
-        let reader =
-            BatchReader { packs: Arc::clone(&self.packs), options: self.options.clone(), pass: restorer.pass, sender };
-        let segments = self.segments[restorer.pass as usize].clone();
-        let reading = spawn_blocking(move || reader.run(&segments));
+        let (read, mut batches) = self.batch_reader(restorer.pass);
+        let reading = spawn_blocking(read);
         while let Some(batch) = batches.recv().await {
             for item in batch {
                 self.add(item, restorer).await?;
@@ -194,8 +232,7 @@ impl Source for RunSource<'_> {
         }
         let lost = reading.await.expect("the reader neither panics nor is aborted")?;
         restorer.finish_writes().await?;
-        lost.into_iter().for_each(|flaw| self.report(flaw));
-        if self.missing.is_empty() { Ok(()) } else { Ok(self.repository.check_kept(self.id)?) }
+        self.end_pass(lost)
     }
 }
 

@@ -7,7 +7,7 @@ use star_client::{ObjectInfo, StarClient};
 use star_core::Version;
 use star_s3::restore::{
     CurrentOutcome, CurrentStatus, MergeOptions, Merged, Merger, MissingObjects, Role, VersionOutcome, VersionStatus,
-    classify, is_part_of_bucket, remove_receipt,
+    classify, detach, is_part_of_bucket, remove_receipt,
 };
 use tokio::task::LocalSet;
 
@@ -34,8 +34,6 @@ pub struct Restorer<'a> {
     versions_bytes: u64,
     /// Whether the source is a backup that has every key that existed throughout its run.
     is_complete_backup: bool,
-    /// The time that the cluster had reached at the start. The servers delete what expires later.
-    began_ms: u64,
     totals: Totals,
     on_outcome: &'a mut dyn FnMut(&Outcome),
 }
@@ -55,8 +53,10 @@ impl<'a> Restorer<'a> {
             return Err(Error::VersionTooHigh(highest));
         }
         let state = cluster_state::current(client, options.timeout).await?;
-        let Options { overwrite, all_settings, make_current, dry_run, .. } = *options;
-        let keeps_settings = is_part_of_bucket(&options.prefix);
+        let Options { revert, all_settings, dry_run, .. } = *options;
+        let overwrite = options.overwrite || all_settings;
+        let make_current = options.make_current || revert;
+        let keeps_settings = is_part_of_bucket(&options.prefix) || options.is_one_key || revert && !overwrite;
         let merge_options = MergeOptions { overwrite, all_settings, keeps_settings, make_current, dry_run };
         let merges = !options.only_damaged && !replaces_history();
         let target = Rc::new(Target {
@@ -64,6 +64,7 @@ impl<'a> Restorer<'a> {
             merger: merges.then(|| Merger::new(client, merge_options)),
             is_dry_run: options.dry_run,
             generation,
+            began_ms: client.time().await?.reached_ms,
             stars: state.stars.len().max(1) as u16,
             value_bytes_max: client.value_bytes_max() as u64,
         });
@@ -75,7 +76,6 @@ impl<'a> Restorer<'a> {
             versions: Vec::new(),
             versions_bytes: 0,
             is_complete_backup: false,
-            began_ms: client.time().await?.reached_ms,
             totals: Totals::default(),
             on_outcome,
         })
@@ -131,9 +131,16 @@ impl<'a> Restorer<'a> {
 
     /// Restores an object, now or in a later batch.
     pub async fn add(&mut self, header: ObjectHeader, value: &impl Value) -> Result<(), Error> {
-        let ObjectHeader { key, mut info } = header;
+        let ObjectHeader { mut key, mut info } = header;
         remove_receipt(&mut info.attributes);
-        if info.expires_ms.is_some_and(|deadline| deadline <= self.began_ms) {
+        if let Some(name) = &self.options.new_name {
+            if let Some(bucket) = classify(&key).bucket {
+                return self.create_bucket(name, bucket + "/").await;
+            }
+            detach(&key, &mut info);
+            key.replace_range(..self.options.prefix.len(), name);
+        }
+        if info.expires_ms.is_some_and(|deadline| deadline <= self.target.began_ms) {
             self.target.merger.iter().for_each(|merger| merger.skip_object(&key));
             self.report(&Outcome::new(key, Status::Expired));
             return Ok(());
@@ -162,8 +169,20 @@ impl<'a> Restorer<'a> {
         Ok(())
     }
 
+    /// Creates the bucket into which `new_name` moves the selected objects of the bucket `folder`.
+    async fn create_bucket(&mut self, new_name: &str, folder: String) -> Result<(), Error> {
+        let Some(merger) = &self.target.merger else { return Ok(()) };
+        let prefix = [new_name, folder.get(self.options.prefix.len()..).unwrap_or_default()].concat();
+        match merger.create_bucket(&prefix).await {
+            Ok(None) => {}
+            Ok(Some(key)) => self.report(&Outcome::new(key, Status::Restored)),
+            Err(error) => self.report(&Outcome::new(prefix, Status::NotMerged(error))),
+        }
+        Ok(())
+    }
+
     fn rule(&self, role: Role) -> Rule {
-        let Options { overwrite, only_damaged, .. } = *self.options;
+        let Options { overwrite, revert, only_damaged, .. } = *self.options;
         match role {
             Role::Removals | Role::Versions | Role::Transient if only_damaged => Rule::RepairRecord,
             _ if only_damaged && overwrite => Rule::RepairAnyVersion,
@@ -171,6 +190,7 @@ impl<'a> Restorer<'a> {
             Role::Content => Rule::Immutable,
             // The cluster's own record is newer, so a difference is no conflict.
             Role::Removals => Rule::FillContent,
+            Role::Object if revert => Rule::Overwrite,
             _ if overwrite => Rule::Overwrite,
             _ => Rule::Add,
         }
@@ -200,6 +220,7 @@ impl<'a> Restorer<'a> {
         let target = Rc::clone(&self.target);
         let Some(merger) = &target.merger else { return Ok(()) };
         self.totals.unchecked = merger.unchecked_keys();
+        self.totals.count_returned(merger.returned_keys());
         while let Some(batch) = merger.settle_current().await {
             for current in batch {
                 self.report(&current_outcome(&target, current).await?);
@@ -213,7 +234,7 @@ impl<'a> Restorer<'a> {
     }
 
     fn report(&mut self, outcome: &Outcome) {
-        self.totals.count(&outcome.status);
+        self.totals.count(outcome);
         (self.on_outcome)(outcome);
     }
 }

@@ -229,7 +229,11 @@ pub(super) fn print_flaw(flaw: &Flaw) {
 }
 
 fn describe(summary: Summary, name: &str) -> String {
-    format!("{name} has {}, {} of values", output::objects(summary.objects), output::bytes(summary.value_bytes))
+    format!(
+        "{name} has {}, {} of values",
+        output::objects(summary.user_objects.min(summary.objects)),
+        output::bytes(summary.value_bytes)
+    )
 }
 
 /// What a finished backup has and lacks.

@@ -1,6 +1,6 @@
 //! `star cp` and `star sync`: copy files to objects, and objects to files. `DESIGN/files.md` has the rules that protect data.
 
-mod directory;
+pub(super) mod directory;
 mod files;
 mod job;
 mod report;

@@ -1,7 +1,9 @@
 //! `star repo`: creates, lists, verifies and prunes a backup repository.
 
 pub(super) mod backup;
+pub(super) mod choice;
 mod list;
+mod objects;
 pub(super) mod place;
 pub(super) mod progress;
 mod prune;
@@ -13,17 +15,10 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 use serde_json::json;
-use star_backup::repository::{
-    Repository, RunId, RunState,
-    format::{Header, RunRecord},
-};
+use star_backup::repository::{Repository, RunState};
 
-use self::{place::PlaceArgs, prune::PruneArgs, verify::VerifyArgs};
-use crate::{
-    args::GlobalArgs,
-    error::{CliError, CliResult},
-    output,
-};
+use self::{choice::RunArgs, place::PlaceArgs, prune::PruneArgs, verify::VerifyArgs};
+use crate::{args::GlobalArgs, error::CliResult, output};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -31,6 +26,7 @@ Examples:
   star repo init --repo https://minio:9000/backups   or in a bucket of an S3 server
   star backup --repo /mnt/backups                    add a run, which stores only what has changed
   star repo list --repo /mnt/backups                 show the runs
+  star repo history KEY --repo /mnt/backups          show which of them have a key
   star restore --repo /mnt/backups                   restore the latest run
 A place is a directory, https://HOST[:PORT]/BUCKET[/PREFIX], the same with http://, or s3://BUCKET[/PREFIX].
 The server of s3:// is AWS_ENDPOINT_URL_S3, AWS_ENDPOINT_URL, the profile's endpoint_url, or else Amazon.
@@ -61,6 +57,21 @@ enum Action {
     /// List the runs, the oldest first
     #[command(after_help = list::EXAMPLES)]
     List,
+    /// List the objects of a run
+    #[command(after_help = objects::EXAMPLES)]
+    Objects {
+        /// Only keys with this prefix
+        #[arg(default_value = "", hide_default_value = true)]
+        prefix: String,
+        #[command(flatten)]
+        run: RunArgs,
+    },
+    /// Show what each run has under a key
+    #[command(after_help = objects::EXAMPLES)]
+    History {
+        /// The key. That of an S3 object is BUCKET/KEY
+        key: String,
+    },
     /// Read the runs, and name what is missing or damaged
     Verify(VerifyArgs),
     /// Remove old runs, and free the space that no run needs
@@ -70,9 +81,8 @@ enum Action {
     Site {
         /// The directory for the files
         directory: PathBuf,
-        /// The run, by its name or number [default: the latest one of all keys]
-        #[arg(long, value_name = "RUN")]
-        run: Option<String>,
+        #[command(flatten)]
+        run: RunArgs,
     },
 }
 
@@ -80,9 +90,11 @@ pub(crate) fn run(global: &GlobalArgs, args: &RepoArgs) -> CliResult {
     match &args.action {
         Action::Init => init(global, &args.place),
         Action::List => list::run(global, &args.place.open()?),
+        Action::Objects { prefix, run } => objects::list(global, &args.place.open()?, run, prefix),
+        Action::History { key } => objects::history(global, &args.place.open()?, key),
         Action::Verify(verify) => verify::run(global, &args.place, verify),
         Action::Prune(prune) => prune::run(global, &args.place, prune),
-        Action::Site { directory, run } => write_site(global, &args.place.open()?, run.as_deref(), directory),
+        Action::Site { directory, run } => write_site(global, &args.place.open()?, run, directory),
     }
 }
 
@@ -94,46 +106,13 @@ fn init(global: &GlobalArgs, place: &PlaceArgs) -> CliResult {
     exit
 }
 
-fn write_site(global: &GlobalArgs, repository: &Repository, run: Option<&str>, directory: &Path) -> CliResult {
-    let (id, record) = choose_site_run(repository, run)?;
+fn write_site(global: &GlobalArgs, repository: &Repository, run: &RunArgs, directory: &Path) -> CliResult {
+    let (id, record) = run.find_site(repository)?;
     let later = site::later_keys(&repository.runs()?, id, &record, false);
     // If a later run is unreadable, it may have revoked any secret. `star restore --site` reports that.
     let is_revoked =
         |secret: &_| later.as_ref().map_or(true, |all| all.iter().any(|keys| keys.revoked.contains(secret)));
     site::write_files(global, record.site.as_deref(), directory, is_revoked)
-}
-
-/// Returns the named run, or else the latest one with all keys of `prefix`. Prints which run that is.
-pub(super) fn choose_run(
-    repository: &Repository,
-    name: Option<&str>,
-    prefix: &str,
-) -> Result<(RunId, RunRecord), CliError> {
-    let (id, record) = repository.find_run(name, prefix)?;
-    let state = repository.state_of(id)?;
-    let Header { started_ms, cluster, .. } = &record.header;
-    let started = output::time(*started_ms);
-    output::note(format!("using run {id} of {started}, from cluster {cluster}: {}", state_name(state)));
-    if state != RunState::Complete {
-        output::note(format!("warning: run {id} may lack objects. `star repo list` shows the runs for --run"));
-    }
-    if let Some(later) = repository.unfinished_after(id)?.last().filter(|_| name.is_none()) {
-        output::note(format!("warning: the later run {later} has not finished"));
-    }
-    Ok((id, record))
-}
-
-/// Like [`choose_run`], for a whole site. It does not choose a run without the client keys if another one has them.
-pub(super) fn choose_site_run(repository: &Repository, name: Option<&str>) -> Result<(RunId, RunRecord), CliError> {
-    let (id, record) = choose_run(repository, name, "")?;
-    if name.is_none()
-        && site::is_missing(&record)
-        && let Some(other) = site::last_with_keys(&repository.runs()?, &record)
-    {
-        return Err(CliError::new(format!("the latest run, {id}, has no client keys, unlike run {other}"))
-            .hint(format!("use --run {other}. A later restore without --site adds the newer objects")));
-    }
-    Ok((id, record))
 }
 
 fn state_name(state: RunState) -> &'static str {

@@ -1,5 +1,6 @@
 //! `star restore`: writes the objects of a backup file, a repository or stopped servers' journals to a running cluster.
 
+mod folder;
 mod journal;
 mod report;
 
@@ -12,22 +13,27 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use clap::Args;
+use clap::{Args, builder::NonEmptyStringValueParser};
+use futures_util::future::Either;
 use indicatif::ProgressBar;
 use serde_json::json;
 use star_backup::{
     Flaw,
-    repository::{RunId, format::RunRecord},
+    repository::{RunId, Search, format::RunRecord},
     restore::{CheckedFile, Options, Outcome, Restorer, RunSource, Source, Status},
 };
-use star_core::{Version, object::is_system, security::Keyring};
-use star_s3::restore::{Role, classify, is_match, is_part_of_bucket, is_selected};
+use star_core::{
+    Version,
+    object::{SYSTEM_PREFIX, is_system},
+    security::Keyring,
+};
+use star_s3::restore::{Role, classify, is_part_of_bucket, is_selected};
 
 use self::{journal::JournalSource, report::Finished};
 use super::{
     backup::SelectionArgs,
     repo::{
-        choose_run, choose_site_run,
+        choice::{RunArgs, nothing_selected},
         place::{PlaceArgs, refuse_as_file},
         progress::Progress,
         recorded, site,
@@ -47,33 +53,24 @@ use crate::{
 };
 
 const EXAMPLES: &str = "\
-Examples:
-  star restore objects.bak
-  gunzip < objects.bak.gz | star restore -
-  star restore objects.bak --dry-run         list what would change, and change nothing
-  star restore objects.bak --bucket photos   only one S3 bucket, with its settings and versions
-  star restore objects.bak --overwrite       also replace objects that differ from the backup
-  star restore objects.bak --make-current    in buckets with versions, also undo later writes and deletes
-  star restore objects.bak --damaged         only objects whose reads fail with DAMAGED; deleted keys stay deleted
-  star restore old/journal/prod/a            the journal of a stopped server, with those of its write threads
-  star restore saved/a saved/b               several journals of one cluster, merged
-  star restore --repo /mnt/backups           the latest run of a repository; --run chooses another
-  star restore --repo /mnt/backups --site    into a new cluster, with the old one's settings and client keys
-The whole file is verified before anything is written. Input from a pipe is first copied to a temporary file in $TMPDIR.
-From a repository, only the selected objects are read, and each is verified before it is written.
+Examples, with STAR_REPO or --repo:
+  star restore --key photos/cat.jpg --revert       one key, from the latest run that has it
+  star restore --bucket photos --at 2d --revert    make a bucket's keys as they were two days ago
+  star restore --prefix docs/ --as old-docs/       under another name
+  star restore --prefix docs/ --into saved         into a local folder, without a cluster
+  star restore --damaged                           only objects whose reads fail with DAMAGED
+  star restore --site                              into a new cluster, with the old one's settings and client keys
+From other sources:
+  star restore objects.bak                         a backup file, which is verified first; `-` is stdin
+  star restore saved/a saved/b                     the journals of stopped servers, merged
+A restore adds what is missing, and lists the keys that differ. It removes no key and no version.
+Objects keep their attributes and times, but lifecycle rules count from the restore.
 From a damaged or incomplete backup, all intact objects are restored, and the others are listed.
-Restored objects get versions higher than any in the backup. Objects that are not in the backup are kept.
-S3 versions are merged with those in the cluster. No version is removed, not even with --overwrite.
-A newer version or delete marker stays current, and its key is listed. --make-current adds a copy of the backup's version above it.
-If --prefix selects a part of an existing bucket, its settings stay as they are.
-Attributes, modification times and expiry times are restored. Objects that have expired are not.
-A damaged object is replaced if the backup has the same version of it.
 After an interruption, run the command again to restore the rest.
-Journals are not changed. All their readable objects are restored, and what is missing or may be stale is listed.
 Exit code 1: no key is selected, some keys or settings were skipped, another version stays current,
 the backup is damaged or incomplete, a restored Deny may not bind all clients, or the journals show that writes may be missing.";
 
-const LOST_SETTINGS: &str = "restore those settings from another backup with --bucket, --overwrite and --all-settings. Otherwise create the bucket if it is \
+const LOST_SETTINGS: &str = "restore those settings from another backup with --bucket and --all-settings. Otherwise create the bucket if it is \
     missing, and set its versioning, object lock, default retention, lifecycle rules, CORS rules, tags, policy, public access block \
     and quota again";
 
@@ -81,22 +78,31 @@ const LOST_SETTINGS: &str = "restore those settings from another backup with --b
 #[command(after_help = EXAMPLES)]
 pub(crate) struct RestoreArgs {
     /// The file that `star backup` wrote, or a journal directory; `-` is stdin. Omit it for a repository
-    #[arg(conflicts_with_all = PlaceArgs::IDS, conflicts_with_all = ["run", "site"])]
+    #[arg(conflicts_with_all = PlaceArgs::IDS, conflicts_with_all = ["run", "at", "site", "into"])]
     file: Option<PathBuf>,
     /// Further journal directories of the same cluster
     #[arg(value_name = "DIR")]
     journals: Vec<PathBuf>,
     #[command(flatten)]
     selection: SelectionArgs,
-    /// Replace objects that differ from those in the backup
-    #[arg(long)]
-    overwrite: bool,
-    /// In buckets with versions, make the backup's version of each key current, by adding a copy of it
+    /// Only this key, with its S3 versions. Without --run or --at, it comes from the latest run that has it
+    #[arg(long, conflicts_with_all = ["prefix", "bucket"], value_parser = NonEmptyStringValueParser::new())]
+    key: Option<String>,
+    /// Restore the current objects under this name, in place of the key, prefix or bucket
+    #[arg(long = "as", value_name = "NAME", conflicts_with_all = ["damaged", "all_settings"], value_parser = NonEmptyStringValueParser::new())]
+    new_name: Option<String>,
+    /// Make the keys as they are in the backup, with or without versioning. Later keys and the settings of buckets stay
     #[arg(long, conflicts_with = "damaged")]
-    make_current: bool,
-    /// With --overwrite, also restore bucket settings that widen access, lift a limit or expire objects
-    #[arg(long, requires = "overwrite", conflicts_with = "damaged")]
+    revert: bool,
+    /// Restore the settings of existing buckets, also those that widen access, lift a limit or expire objects
+    #[arg(long, conflicts_with_all = ["damaged", "key"])]
     all_settings: bool,
+    /// Replace objects without versions, and those settings of a whole bucket that are safe
+    #[arg(long, hide_short_help = true)]
+    overwrite: bool,
+    /// Like --revert, but only in buckets with versions
+    #[arg(long, conflicts_with = "damaged", hide_short_help = true)]
+    make_current: bool,
     /// Restore only damaged objects. With --overwrite, also from an older version
     #[arg(long)]
     damaged: bool,
@@ -110,20 +116,39 @@ pub(crate) struct RestoreArgs {
     connect: ConnectArgs,
     #[command(flatten)]
     place: PlaceArgs,
-    /// The run, by its name or number [default: the latest one that has the selected keys]
-    #[arg(long, value_name = "RUN", help_heading = "Repository options")]
-    run: Option<String>,
+    #[command(flatten)]
+    run: RunArgs,
+    /// Write the current objects to files in this folder, without a cluster
+    #[arg(long, value_name = "DIR", help_heading = "Repository options")]
+    #[arg(conflicts_with_all = ["site", "damaged", "new_name", "all_settings", "make_current"])]
+    into: Option<PathBuf>,
     /// First restore the cluster's settings and client keys. Only for a new cluster
-    #[arg(long, conflicts_with_all = ["prefix", "bucket", "damaged"], help_heading = "Repository options")]
+    #[arg(long, conflicts_with_all = ["prefix", "bucket", "key", "new_name", "damaged"], help_heading = "Repository options")]
     site: bool,
     /// With --site, restore the client keys although a later run is unreadable, and may have revoked some
     #[arg(long, requires = "site", help_heading = "Repository options")]
     allow_revoked: bool,
 }
 
+impl RestoreArgs {
+    /// Returns what replaces the prefix. A folder stays a folder, and a key that moves into one keeps its last component.
+    fn new_name(&self, options: &Options) -> Option<String> {
+        let name = self.new_name.as_deref()?;
+        let last = options.prefix.rsplit('/').next().unwrap_or_default();
+        Some(match name.ends_with('/') {
+            true => [name, last].concat(),
+            false if last.is_empty() => [name, "/"].concat(),
+            false => name.to_owned(),
+        })
+    }
+}
+
 pub(crate) fn run(global: &GlobalArgs, args: &RestoreArgs) -> CliResult {
-    let options = Options {
-        prefix: args.selection.prefix(),
+    let mut options = Options {
+        prefix: args.key.clone().unwrap_or_else(|| args.selection.prefix()),
+        is_one_key: args.key.is_some(),
+        new_name: None,
+        revert: args.revert,
         overwrite: args.overwrite,
         make_current: args.make_current,
         all_settings: args.all_settings,
@@ -135,9 +160,20 @@ pub(crate) fn run(global: &GlobalArgs, args: &RestoreArgs) -> CliResult {
         return Err(CliError::usage("--all-settings needs a whole bucket, and --prefix selects a part of one")
             .hint("use --bucket to restore the settings, or omit --all-settings to keep them"));
     }
+    options.new_name = args.new_name(&options);
+    if let Some(name) = &options.new_name {
+        // With the rest of a key, a shorter name could become that of a record.
+        if name.chars().next() == SYSTEM_PREFIX.chars().next() || is_system(&options.prefix) {
+            return Err(CliError::usage("--as cannot move objects to or from the keys that Star reserves"));
+        }
+        if args.selection.bucket.is_some() {
+            let bucket = name.split('/').next().unwrap_or_default();
+            star_s3::check_bucket_name(bucket).map_err(|error| CliError::usage(error.message()))?;
+        }
+    }
     let Some(path) = &args.file else {
         if args.place.is_given() {
-            return restore_repository(global, args, &options);
+            return restore_repository(global, args, options);
         }
         return Err(CliError::usage("the restore needs a file, a journal or a repository")
             .hint("run `star restore FILE` or `star restore --repo PLACE`"));
@@ -183,9 +219,8 @@ fn from_file(global: &GlobalArgs, args: &RestoreArgs, path: &Path, options: &Opt
         return exit;
     }
     let error = if flaws.may_lose_objects() {
-        CliError::new(format!("the backup in {name} is incomplete: only its intact objects can be restored")).hint(
-            "if you have another backup, restore it without --overwrite: that adds the keys that are still missing",
-        )
+        CliError::new(format!("the backup in {name} is incomplete: only its intact objects can be restored"))
+            .hint("if you have another backup, restore it without --revert: that adds the keys that are still missing")
     } else {
         CliError::new(format!("{name} is damaged, but all its objects are intact")).hint("take a new backup")
     };
@@ -214,7 +249,7 @@ fn from_journals<'a>(
         let slice = slice?;
         let merged = journals.merge(&slice).merged;
         report.add_findings(&merged);
-        has_matches |= merged.objects.keys().any(|key| is_match(key.as_str(), &options.prefix));
+        has_matches |= merged.objects.keys().any(|key| options.is_match(key.as_str()));
         highest = merged.objects.values().map(|found| found.version).fold(highest, Version::max);
     }
     // The operator can still interrupt a restore of stale objects.
@@ -236,12 +271,9 @@ fn require_match(options: &Options, has_matches: bool, name: &str) -> Result<(),
     if has_matches || options.prefix.is_empty() {
         return Ok(());
     }
-    let error =
-        CliError::new(format!("no intact key in {name} starts with {:?}, so nothing was restored", options.prefix));
-    Err(error.hint(
-        "check --bucket or --prefix. Without them, --dry-run lists all that would be restored. In a repository, --run selects an \
-         earlier run",
-    ))
+    let relation = if options.is_one_key { "is" } else { "starts with" };
+    Err(CliError::new(format!("no intact key in {name} {relation} {:?}, so nothing was restored", options.prefix))
+        .hint("check the selection. Without one, --dry-run lists all that would be restored"))
 }
 
 /// Fails if the restore would publish objects that were private.
@@ -263,10 +295,7 @@ fn restore(
     progress: &ProgressBar,
 ) -> Result<Option<Finished>, CliError> {
     let written_buckets = RefCell::new(BTreeSet::new());
-    let records = Cell::new(0);
     let mut on_outcome = |outcome: &Outcome| {
-        let is_counted = matches!(outcome.status, Status::Restored | Status::Replaced | Status::Unchanged);
-        records.set(records.get() + u64::from(is_counted && (is_system(&outcome.key) || outcome.version_id.is_some())));
         if matches!(outcome.status, Status::Restored | Status::SettingsWithheld(_)) {
             let info = classify(&outcome.key);
             written_buckets.borrow_mut().extend(info.bucket.filter(|_| info.role == Role::Bucket));
@@ -294,7 +323,7 @@ fn restore(
             unenforced_denies = Box::pin(rules.apply_restored(&client, written_buckets.take())).await;
         }
         done.map_err(explain)?;
-        Ok(Some(Finished { totals: restorer.totals(), records: records.get(), unenforced_denies }))
+        Ok(Some(Finished { totals: restorer.totals(), unenforced_denies }))
     });
     // Dropping the runtime would wait for the reads of a repository that are in flight.
     runtime.shutdown_background();
@@ -347,14 +376,19 @@ fn unreadable(name: &str, error: &io::Error) -> CliError {
 
 // `star restore --repo`: restores a run of a repository.
 
-fn restore_repository(global: &GlobalArgs, args: &RestoreArgs, options: &Options) -> CliResult {
+fn restore_repository(global: &GlobalArgs, args: &RestoreArgs, mut options: Options) -> CliResult {
     let repository = args.place.open()?;
-    let name = args.run.as_deref();
-    let (id, record) =
-        if args.site { choose_site_run(&repository, name) } else { choose_run(&repository, name, &options.prefix) }?;
-    if name.is_none() {
-        recorded::check_latest(global, &args.connect, &repository, id, &options.prefix)?;
+    let mut chosen =
+        if args.site { args.run.find_site(&repository) } else { args.run.find(&repository, &options.prefix) }?;
+    if args.run.is_latest() && args.into.is_none() {
+        recorded::check_latest(global, &args.connect, &repository, chosen.0, &options.prefix)?;
     }
+    if !args.site {
+        chosen = args.run.follow_selection(&repository, chosen, &mut options)?;
+        args.run.announce(&repository, &chosen)?;
+    }
+    let options = &options;
+    let (id, record) = chosen;
     warn_of_narrow_run(id, &record, &options.prefix);
     let progress = Progress::new("restoring");
     let total_bytes = Cell::new(0);
@@ -369,16 +403,25 @@ fn restore_repository(global: &GlobalArgs, args: &RestoreArgs, options: &Options
     let mut source =
         RunSource::open(&repository, (id, &record), options, &on_progress, &mut on_flaw).map_err(explain)?;
     total_bytes.set(source.total_bytes());
-    require_match(options, source.has_matches(), &format!("run {id}"))?;
-    progress.bar.suspend(|| check_access(global, args, site::is_of_open_cluster(record.site.as_deref())))?;
-    let later_keys = || site::later_keys(&repository.runs()?, id, &record, args.allow_revoked);
-    let newer_keys = if args.site { progress.bar.suspend(later_keys)? } else { Vec::new() };
-    let site_error = progress.bar.suspend(|| restore_site(global, args, &record, &newer_keys))?;
+    if !source.has_matches() && !options.prefix.is_empty() {
+        return Err(nothing_selected(&mut Search::new(&repository, &options.prefix), id, options));
+    }
+    let mut site_error = None;
+    if args.into.is_none() {
+        progress.bar.suspend(|| check_access(global, args, site::is_of_open_cluster(record.site.as_deref())))?;
+        let later_keys = || site::later_keys(&repository.runs()?, id, &record, args.allow_revoked);
+        let newer_keys = if args.site { progress.bar.suspend(later_keys)? } else { Vec::new() };
+        site_error = progress.bar.suspend(|| restore_site(global, args, &record, &newer_keys))?;
+    }
     // Some reads of the repository block this thread, which then notices no signal.
     let interrupt = Interrupt::on_signals_with_forced_exit()?;
-    let Some(finished) = restore(global, args, options, source.highest_version(), &mut source, &progress.bar)? else {
-        return Ok(Exit::Interrupted);
+    let finished = match &args.into {
+        Some(root) => folder::write(global, root, options, &mut source, &interrupt, &progress.bar)?.map(Either::Left),
+        None => {
+            restore(global, args, options, source.highest_version(), &mut source, &progress.bar)?.map(Either::Right)
+        }
     };
+    let Some(finished) = finished else { return Ok(Exit::Interrupted) };
     // Nothing polls the flag from here on, so the first signal must end the process.
     interrupt.raise();
     if !options.dry_run
@@ -391,22 +434,25 @@ fn restore_repository(global: &GlobalArgs, args: &RestoreArgs, options: &Options
     if site_error.is_some() {
         details["status"] = json!("INCOMPLETE");
     }
-    let mut exit = report::print_totals(global, options, &finished, details);
+    let mut exit = match finished {
+        Either::Left(files) => files.print(global, options, details),
+        Either::Right(objects) => report::print_totals(global, options, &objects, details),
+    };
     if let Some(error) = site_error {
         exit = Ok(error.report(false));
     }
-    if record.site.is_some() && !args.site && !args.damaged && options.prefix.is_empty() {
+    if record.site.is_some() && !args.site && !args.damaged && args.into.is_none() && options.prefix.is_empty() {
         output::note("the cluster's settings and client keys were not restored. For a new cluster, --site does that");
     }
     if flaws.is_empty() {
         return exit;
     }
-    if !options.dry_run {
+    if !options.dry_run && args.into.is_none() {
         recorded::update(global, &repository, &[id])?;
     }
     let error = CliError::new(format!("run {id} is incomplete: only its intact objects can be restored"));
     let hint = "if the storage had an outage, run `star repo verify`, and then this restore again. Otherwise restore another --run \
-                without --overwrite: that adds the keys that are still missing";
+                without --revert: that adds the keys that are still missing";
     Ok(error.hint(hint).report(false))
 }
 

@@ -8,7 +8,7 @@ mod cluster_keys;
 pub(crate) mod deny_rules;
 mod heartbeats;
 mod import;
-mod rollback;
+pub(super) mod rollback;
 mod single;
 
 use std::{

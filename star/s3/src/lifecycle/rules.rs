@@ -133,6 +133,11 @@ impl Rule {
             && self.tags.iter().all(|(name, value)| tags.get(name) == Some(value))
     }
 
+    /// Returns whether it may expire the object of a key after some days.
+    pub(crate) fn counts_days(&self, key: &str) -> bool {
+        self.days.is_some() && key.starts_with(&self.prefix)
+    }
+
     pub(super) fn expires_objects(&self) -> bool {
         self.days.or(self.date_ms).is_some()
     }

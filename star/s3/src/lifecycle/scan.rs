@@ -85,7 +85,8 @@ impl Scan<'_> {
                 if let Some(days) = rule.days_of_undated(name.key(), &object) {
                     let since_ms = *first_scan.get_or_try_init(|| self.first_scan_ms(days)).await?;
                     let own_ms = object.info.modified_ms.filter(|own_ms| *own_ms <= now_ms);
-                    deadline_ms = Some(after_days(since_ms.max(own_ms.unwrap_or(0)), days, day_ms));
+                    let since_ms = since_ms.max(own_ms.unwrap_or(0)).max(object.meta.restored_ms);
+                    deadline_ms = Some(after_days(since_ms, days, day_ms));
                 }
                 match deadline_ms {
                     Some(deadline_ms) if deadline_ms <= now_ms => store.objects().expire(bucket, name, &object).await,
@@ -176,7 +177,9 @@ impl Scan<'_> {
             let is_last = page.len() < PAGE_ENTRIES;
             let mut expired = Vec::new();
             for entry in page {
-                if self.rule.removes_noncurrent(name.key(), &entry, successor.added_ms, self.now_ms, self.day_ms) {
+                let is_old =
+                    |since_ms| self.rule.removes_noncurrent(name.key(), &entry, since_ms, self.now_ms, self.day_ms);
+                if is_old(successor.added_ms) && is_old(history.restored_ms(&entry).await?) {
                     expired.push(entry.clone());
                 }
                 successor = entry;

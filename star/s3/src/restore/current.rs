@@ -51,6 +51,8 @@ pub(super) struct Differences {
     pub(super) keys: BTreeMap<Name, Option<SavedVersion>>,
     /// The number of such keys beyond [`DIFFERING_MAX`].
     pub(super) unchecked: u64,
+    /// The number of keys whose saved version has become current by the merge.
+    pub(super) returned: u64,
     /// The key of the last merged records. Its records in the next batch are older ones.
     pub(super) last_merged: Option<Name>,
     /// The buckets that had no versioning while their objects were restored, so that `objects` lacks those.
@@ -113,6 +115,7 @@ impl Differences {
                 && saved.is_recorded
                 && (*is_added || content_id.as_ref() != Some(&saved.content_id))
             {
+                self.returned += u64::from(*is_added);
                 self.keys.remove(name);
             }
         } else if !may_be_lost {

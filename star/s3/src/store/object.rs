@@ -73,6 +73,9 @@ pub(crate) struct Meta {
     /// The version's content that this object is a copy of.
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) content_id: Option<String>,
+    /// When a restore wrote it. It must stay just before `cause`. It is all that the entry of a restored native object has.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) restored_ms: u64,
     /// The kind of request that wrote it, without versioning. It must stay just before `receipt`.
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) cause: Cause,
@@ -84,7 +87,11 @@ pub(crate) struct Meta {
 impl Meta {
     /// Decodes an `s3:` entry, unless it describes an object of another size.
     pub(crate) fn of_size(text: &str, size: u64) -> Option<Self> {
-        serde_json::from_str::<Self>(text).ok().filter(|meta| meta.of.0 == size)
+        serde_json::from_str::<Self>(text).ok().filter(|meta| meta.of.0 == size && !meta.has_only_restore_time())
+    }
+
+    fn has_only_restore_time(&self) -> bool {
+        self.restored_ms > 0 && self.etag.is_empty()
     }
 }
 
@@ -128,11 +135,12 @@ impl Object {
         let stored =
             info.attributes.metadata.remove(ATTRIBUTE).and_then(|text| serde_json::from_str::<Meta>(&text).ok());
         let of @ (size, modified_ms) = size_and_time(&info);
-        let meta = stored.filter(|meta| meta.of == of).unwrap_or_else(|| {
+        let restored_ms = stored.as_ref().map_or(0, |meta| meta.restored_ms);
+        let meta = stored.filter(|meta| meta.of == of && !meta.has_only_restore_time()).unwrap_or_else(|| {
             // Clients do not compare the entity tag of a multipart object with its bytes.
             let identity = format!("{key} {} {size} {modified_ms}", info.version.0);
             let etag = hex(&fast_md5::digest(identity.as_bytes())) + "-1";
-            Meta { of, etag, is_native: true, ..Meta::default() }
+            Meta { of, etag, is_native: true, restored_ms, ..Meta::default() }
         });
         Self { info, meta }
     }
@@ -183,9 +191,9 @@ impl Object {
         self.info.modified_ms.unwrap_or(bucket.created_ms)
     }
 
-    /// Returns the time of the write, if that is known. A native writer may have chosen its object's time.
+    /// Returns the time of the write or of its restore, if that is known. A native writer may have chosen its object's time.
     pub(crate) fn written_ms(&self) -> Option<u64> {
-        self.info.modified_ms.filter(|_| !self.meta.is_native)
+        self.info.modified_ms.filter(|_| !self.meta.is_native).map(|own_ms| own_ms.max(self.meta.restored_ms))
     }
 
     /// Returns the offsets of its parts; none unless it is known to have parts.

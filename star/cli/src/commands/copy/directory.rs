@@ -37,23 +37,23 @@ pub(super) fn check_path(path: &str) -> Result<(), &'static str> {
 /// Operations fail with `Unsupported` for an invalid path, a symbolic link or a special file. They fail with `NotADirectory` or
 /// `IsADirectory` if a file has the place of a folder, or the reverse.
 #[derive(Clone, Debug)]
-pub(super) struct Confined {
+pub(crate) struct Confined {
     root: PathBuf,
     path: String,
 }
 
 impl Confined {
-    pub(super) fn new(root: &Path, path: &str) -> Self {
+    pub(crate) fn new(root: &Path, path: &str) -> Self {
         Self { root: root.to_owned(), path: path.to_owned() }
     }
 
     /// Returns the whole path, for messages.
-    pub(super) fn name(&self) -> String {
+    pub(crate) fn name(&self) -> String {
         self.root.join(&self.path).to_string_lossy().into_owned()
     }
 
     /// Returns the file's metadata, or `None` if it does not exist.
-    pub(super) fn metadata(&self) -> io::Result<Option<Metadata>> {
+    pub(crate) fn metadata(&self) -> io::Result<Option<Metadata>> {
         match self.open_parent(&self.path, false).and_then(|(parent, name)| open_entry(&parent, name)) {
             Ok((_, found)) if found.is_dir() => {
                 Err(io::Error::new(ErrorKind::IsADirectory, "the target is a directory"))
@@ -65,13 +65,13 @@ impl Confined {
     }
 
     /// Opens the file for reading.
-    pub(super) fn open(&self) -> io::Result<File> {
+    pub(crate) fn open(&self) -> io::Result<File> {
         let (parent, name) = self.open_parent(&self.path, false)?;
         open_at(&parent, name, OFlags::RDONLY | OFlags::NONBLOCK, 0)
     }
 
     /// Creates the missing folders, and a temporary file that will replace this one. It gets the access rights of the `replaced` file.
-    pub(super) fn create(&self, replaced: Option<&Metadata>) -> io::Result<NewFile> {
+    pub(crate) fn create(&self, replaced: Option<&Metadata>) -> io::Result<NewFile> {
         let (parent, name) = self.open_parent(&self.path, true)?;
         let part = format!(".star-{:016x}.part", random_number());
         let mode = if replaced.is_some() { 0o600 } else { 0o666 };
@@ -144,8 +144,8 @@ fn open_entry(parent: &File, name: &str) -> io::Result<(File, Metadata)> {
 
 /// A temporary file that [`Self::finish`] renames. Dropping it earlier removes it.
 #[derive(Debug)]
-pub(super) struct NewFile {
-    pub(super) file: File,
+pub(crate) struct NewFile {
+    pub(crate) file: File,
     parent: File,
     name: String,
     /// The temporary name; `None` after the rename.
@@ -153,7 +153,7 @@ pub(super) struct NewFile {
 }
 
 impl NewFile {
-    pub(super) fn finish(mut self, modified: Option<SystemTime>) -> io::Result<()> {
+    pub(crate) fn finish(mut self, modified: Option<SystemTime>) -> io::Result<()> {
         if let Some(modified) = modified {
             self.file.set_modified(modified)?;
         }

@@ -7,6 +7,7 @@ use star_backup::{
     describe,
     restore::{Options, Outcome, Status, Totals},
 };
+use star_s3::restore::{Role, classify};
 
 use crate::{
     args::GlobalArgs,
@@ -17,8 +18,6 @@ use crate::{
 /// The result of a restore that has run to its end.
 pub(super) struct Finished {
     pub(super) totals: Totals,
-    /// How many of the restored and unchanged objects are records of the S3 gateway.
-    pub(super) records: u64,
     /// The restored buckets whose denies may not bind native clients.
     pub(super) unenforced_denies: Vec<String>,
 }
@@ -31,6 +30,10 @@ pub(super) fn print_outcome(global: &GlobalArgs, options: &Options, outcome: &Ou
         None => describe(key),
     };
     let (code, text) = match status {
+        // The line of its version or its key stands for it.
+        Status::Restored if !options.only_damaged && matches!(classify(key).role, Role::Content | Role::Removals) => {
+            return;
+        }
         Status::Restored if options.dry_run => ("WOULD_RESTORE", format!("would restore {}", name())),
         Status::Replaced if options.dry_run => ("WOULD_REPLACE", format!("would replace {}", name())),
         Status::Conflict { version, is_damaged, .. } => {
@@ -77,31 +80,40 @@ pub(super) fn print_outcome(global: &GlobalArgs, options: &Options, outcome: &Ou
         }
         _ => return,
     };
+    let mut line = json!({"status": code, "key": key, "message": text});
+    if let Status::Conflict { version, .. } = status {
+        line["version"] = json!(version);
+    }
+    if let Status::SettingsWithheld(names) = status {
+        line["settings"] = json!(names);
+    }
+    if let Some(id) = version_id {
+        line["version_id"] = json!(id);
+    }
+    progress.suspend(|| print_line(global, &line));
+}
+
+/// Prints the JSON line of one key, or its message. Only the plan of a dry run is a result.
+pub(super) fn print_line(global: &GlobalArgs, line: &Value) {
+    let text = line["message"].as_str().unwrap_or_default();
     // The restore continues if its output is closed.
-    let _ = progress.suspend(|| {
-        if global.json {
-            let mut line = json!({"status": code, "key": key, "message": text});
-            if let Status::Conflict { version, .. } = status {
-                line["version"] = json!(version);
-            }
-            if let Status::SettingsWithheld(names) = status {
-                line["settings"] = json!(names);
-            }
-            if let Some(id) = version_id {
-                line["version_id"] = json!(id);
-            }
-            output::json_line(&line)
-        } else if matches!(status, Status::Restored | Status::Replaced | Status::MadeCurrent { .. }) {
-            output::line(text)
-        } else {
-            output::note(text);
-            Ok(())
-        }
-    });
+    let _ = if global.json {
+        output::json_line(line)
+    } else if line["status"].as_str().is_some_and(|code| code.starts_with("WOULD_")) {
+        output::line(text)
+    } else {
+        return output::note(text);
+    };
 }
 
 pub(super) fn summary(options: &Options, totals: Totals) -> String {
-    let restored = output::objects(totals.restored);
+    let mut restored = output::objects(totals.restored);
+    let others = [(totals.versions(), "version"), (totals.buckets, "bucket")];
+    let others: Vec<_> =
+        others.into_iter().filter(|(count, _)| *count > 0).map(|(count, noun)| counted(count, noun)).collect();
+    for (index, other) in others.iter().enumerate() {
+        restored = [restored.as_str(), if index + 1 == others.len() { " and " } else { ", " }, other].concat();
+    }
     let verb = if options.dry_run { "would be restored" } else { "restored" };
     let unchanged = output::count(totals.unchanged);
     let mut parts = vec![format!("{restored} {verb}, {unchanged} unchanged")];
@@ -117,85 +129,89 @@ pub(super) fn summary(options: &Options, totals: Totals) -> String {
 pub(super) fn print_totals(global: &GlobalArgs, options: &Options, finished: &Finished, details: Value) -> CliResult {
     let totals = finished.totals;
     let Totals { restored, unchanged, conflicts, not_current, unchecked, withheld, expired, failed, .. } = totals;
-    let incomplete = failed + unchecked + finished.unenforced_denies.len() as u64;
-    let (status, exit) = match (conflicts + not_current + withheld, incomplete) {
+    let line = json!({
+        "restored": restored,
+        "unchanged": unchanged,
+        "versions": totals.versions(),
+        "buckets": totals.buckets,
+        "others": conflicts,
+        "not_current": not_current,
+        "unchecked": unchecked,
+        "withheld": withheld,
+        "unenforced_denies": finished.unenforced_denies,
+        "expired": expired,
+        "deleted": totals.deleted,
+        "failed": failed,
+        "dry_run": options.dry_run,
+    });
+    let problems = (conflicts + not_current + withheld, failed + unchecked + finished.unenforced_denies.len() as u64);
+    let exit = print_last_line(global, problems, line, details, &summary(options, totals));
+    print_advice(global, options, totals);
+    exit
+}
+
+/// Prints `text`, or `line` with its status and the `details`.
+pub(super) fn print_last_line(
+    global: &GlobalArgs,
+    (conflicts, failures): (u64, u64),
+    mut line: Value,
+    details: Value,
+    text: &str,
+) -> CliResult {
+    let (status, exit) = match (conflicts, failures) {
         (0, 0) => ("OK", Exit::Done),
         (_, 0) => ("CONFLICT", Exit::Error),
         _ => ("INCOMPLETE", Exit::Error),
     };
-    let printed = if global.json {
-        let mut line = json!({
-            "status": status,
-            "restored": restored,
-            "unchanged": unchanged,
-            "s3_records": finished.records,
-            "others": conflicts,
-            "not_current": not_current,
-            "unchecked": unchecked,
-            "withheld": withheld,
-            "unenforced_denies": finished.unenforced_denies,
-            "expired": expired,
-            "deleted": totals.deleted,
-            "failed": failed,
-            "dry_run": options.dry_run,
-        });
-        if let (Value::Object(line), Value::Object(details)) = (&mut line, details) {
-            line.extend(details);
-        }
-        output::json_line(&line)
-    } else {
-        output::line(summary(options, totals))
-    };
-    if finished.records > 0 && !global.json {
-        let objects = output::objects((restored + unchanged).saturating_sub(finished.records));
-        output::note(format!(
-            "that is {objects}, and {} of S3 buckets and versions",
-            counted(finished.records, "record")
-        ));
+    line["status"] = json!(status);
+    if let (Value::Object(line), Value::Object(details)) = (&mut line, details) {
+        line.extend(details);
     }
-    print_advice(global, options, totals);
+    let printed = output::result(global, &line, text);
     // A closed stdout must not hide that keys were skipped.
-    if exit == Exit::Done {
-        printed?;
-    }
-    Ok(exit)
+    if exit == Exit::Done { printed } else { Ok(exit) }
 }
 
 fn print_advice(global: &GlobalArgs, options: &Options, totals: Totals) {
-    let Totals { conflicts, replaceable, failed, .. } = totals;
+    let Totals { conflicts, replaceable, other_settings, failed, .. } = totals;
+    let flag = if options.only_damaged { "--overwrite" } else { "--revert" };
     let (was, were) = if options.dry_run { ("would be", "would be") } else { ("was", "were") };
     match replaceable {
         0 => {}
-        1 => output::note(format!(
-            "1 key {was} skipped because it holds a different object; use --overwrite to replace it"
-        )),
+        1 => output::note(format!("1 key {was} skipped because it holds a different object; use {flag} to replace it")),
         _ => output::note(format!(
-            "{} keys {were} skipped because they hold different objects; use --overwrite to replace them",
+            "{} keys {were} skipped because they hold different objects; use {flag} to replace them",
             output::count(replaceable)
         )),
     }
-    if conflicts > replaceable {
+    if other_settings > 0 {
+        output::note(format!(
+            "kept the present settings of {}; use --all-settings to restore the backup's",
+            counted(other_settings, "bucket")
+        ));
+    }
+    if conflicts > replaceable + other_settings {
         output::note(format!(
             "skipped {} that would replace S3 versions or the restrictions of a deleted bucket, which a restore never does. If those are damaged, restore a later backup",
-            output::objects(conflicts - replaceable)
+            output::objects(conflicts - replaceable - other_settings)
         ));
     }
     if totals.not_current > 0 {
         output::note(format!(
-            "another version stays current for {}; use --make-current to add a copy of the backup's above it. That removes no version",
+            "another version stays current for {}; use --revert to add a copy of the backup's above it. That removes no version",
             output::objects(totals.not_current)
         ));
     }
     if totals.unchecked > 0 {
         output::note(format!(
-            "another version may stay current for {}, which were too many to check. Run the restore again with --make-current, or \
+            "another version may stay current for {}, which were too many to check. Run the restore again with --revert, or \
              select fewer keys with --prefix",
             output::objects(totals.unchecked)
         ));
     }
     if totals.withheld > 0 {
         output::note(
-            "the skipped settings would widen access, lift a limit or expire objects; use --overwrite --all-settings to restore them too",
+            "the skipped settings would widen access, lift a limit or expire objects; use --all-settings to restore them too",
         );
     }
     if failed > 0 {

@@ -119,6 +119,12 @@ impl<'a> History<'a> {
         Ok(self.cluster.client.stat(&self.name.content(id)).await?.is_some())
     }
 
+    /// Returns when a restore wrote the content of a version, or 0.
+    pub(crate) async fn restored_ms(&self, entry: &Entry) -> Result<u64> {
+        let Some(id) = entry.content_id() else { return Ok(0) };
+        Ok(self.cluster.stat(&self.name.content(id)).await?.map_or(0, |content| content.meta.restored_ms))
+    }
+
     /// Returns a marker above all entries. Without an `id`, it gets one that names its position.
     pub(super) fn next_entry(&self, id: Option<&str>) -> Entry {
         let newest = self.newest().map_or(Position::MIN, |entry| entry.position);
