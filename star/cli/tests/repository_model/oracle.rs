@@ -300,6 +300,7 @@ impl World<'_> {
 fn restored_part(state: &State, key: &str) -> Option<Stored> {
     let (mut info, hash) = state.objects.get(key)?.clone();
     info.version = Version(0);
+    star_s3::restore::remove_write_details(&mut info.attributes);
     Some((info, hash))
 }
 
