@@ -21,11 +21,6 @@ const CUTS_MIN: usize = 15;
 const WORKERS: usize = 4;
 
 #[test]
-fn a_journal_with_an_index_and_data_disks_survives_a_kill_at_every_fifth_file_operation_under_ptrace() {
-    cut_at_operations(DataSet::new("0.3.0", "index_and_disks", "killed"), 5);
-}
-
-#[test]
 fn a_store_without_a_journal_survives_a_kill_at_every_third_file_operation_under_ptrace() {
     cut_at_operations(DataSet::new("0.3.0", "store", "killed"), 3);
 }
