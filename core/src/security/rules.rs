@@ -43,8 +43,6 @@ pub(super) enum Forbidden {
     Scrub,
     #[error("create, change or delete a feed, which needs an admin key")]
     ManageFeed,
-    #[error("watch the records of the S3 gateway, which needs an admin key")]
-    WatchSystemKeys,
     #[error("act as a server")]
     ActAsServer,
 }
@@ -143,6 +141,8 @@ fn check_object_request(caller: &Caller<'_>, request: &mut ObjectRequest) -> Dec
             ensure(rights.admin, || Forbidden::ActAsGateway)
         }
         ObjectRequest::Time | ObjectRequest::TestWrite { .. } => Ok(()),
+        // A key that may only read can back up.
+        ObjectRequest::EndOfShard { .. } => caller.readable("").map(drop),
         ObjectRequest::Scrub { .. } => ensure(rights.admin, || Forbidden::Scrub),
         ObjectRequest::Feed { feed, action, .. } => {
             feed.caller = caller.consumer_name();
@@ -171,7 +171,6 @@ impl Caller<'_> {
     /// Returns whether a watch may report changes of this key.
     pub(super) fn may_see(&self, key: &str) -> bool {
         self.key.rights.may_read(key)
-            && (self.key.rights.admin || !is_system(key))
             && !self.deny_rules.iter().any(|rule| rule.forbids(Verb::List, key) || rule.forbids(Verb::Read, key))
     }
 
@@ -186,7 +185,10 @@ impl Caller<'_> {
             feed.caller = self.consumer_name();
             return Ok(());
         }
-        ensure(self.key.rights.admin || !is_system(&watch.prefix), || Forbidden::WatchSystemKeys)?;
+        // The records of the S3 gateway name objects, so the rules of a listing apply.
+        if is_system(&watch.prefix) {
+            self.check_rules_under(&[Verb::List, Verb::Read], &watch.prefix)?;
+        }
         if let [only] = &self.readable(&watch.prefix)?[..] {
             watch.prefix.clone_from(only);
         }

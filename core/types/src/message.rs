@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 pub use self::{
     cursor::{Cursor, InvalidCursor, ShardPosition},
     local::{Capacity, ChunkId, Local, RoomPlace},
-    object::{ObjectRequest, ObjectResponse, ReadPart, WriteOptions},
+    object::{ObjectRequest, ObjectResponse, PauseAction, ReadPart, WriteOptions},
     operation::Operation,
     request::{Condition, ListRequest, Request, RequestBody, SetEntry, decode_set},
     response::{ManyEntry, Response, ResponseBody},

@@ -111,7 +111,7 @@ pub struct Counters {
     pub objects_kept: u64,
     /// Objects that were sent to this server when it caught up.
     pub objects_taken: u64,
-    /// Writes that this server delayed as leader, so that a learner could catch up.
+    /// Writes that this server delayed as leader, for a learner or a backup.
     pub writes_delayed: u64,
     /// Objects of an earlier time that were dropped because the star began anew.
     pub objects_dropped: u64,

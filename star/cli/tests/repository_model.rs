@@ -14,6 +14,7 @@ mod faults;
 mod oracle;
 mod policy;
 mod site;
+mod snapshots;
 mod steps;
 mod world;
 
@@ -64,18 +65,32 @@ fn every_kept_run_restores_or_names_what_it_lacks() {
     run_seeds(&servers, seeds_or(0..4));
 }
 
+fn servers_of_parent() -> [String; 2] {
+    let servers = env::var(SERVERS_VARIABLE).expect("the parent names its servers");
+    let (source, target) = servers.split_once(' ').expect("two addresses");
+    [source, target].map(str::to_owned)
+}
+
 #[test]
 #[ignore = "child process"]
 fn search() {
-    let servers = env::var(SERVERS_VARIABLE).expect("the parent names its servers");
-    let (source, target) = servers.split_once(' ').expect("two addresses");
-    run_seeds(&[source, target].map(str::to_owned), SEARCHED_SEEDS);
+    run_seeds(&servers_of_parent(), SEARCHED_SEEDS);
 }
 
-/// Runs seeds with a planted bug until one violates a property. That seed must pass without the bug.
+#[test]
+#[ignore = "child process"]
+fn search_snapshots() {
+    snapshots::run_seeds(&servers_of_parent(), SEARCHED_SEEDS);
+}
+
 fn assert_found(bug: &str) {
+    assert_found_by("repository_model::search", run_seeds, bug);
+}
+
+/// Runs seeds with a planted bug in the test `search`, until one violates a property. That seed must pass without the bug.
+fn assert_found_by(search: &str, run_seeds: fn(&[String; 2], Range<u64>), bug: &str) {
     let (_clusters, servers) = serve();
-    let mut child = child_process("repository_model::search");
+    let mut child = child_process(search);
     let output = child.env("STAR_PLANTED_BUG", bug).env(SERVERS_VARIABLE, servers.join(" ")).output().unwrap();
     let log = String::from_utf8_lossy(&output.stderr);
     let Some(violation) = log.lines().find(|line| line.starts_with(VIOLATION)) else {

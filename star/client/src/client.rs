@@ -7,8 +7,8 @@ use star_core::{
     Clock, ErrorCode, Key, KeyRef, RequestId, StarId, Version,
     admission::PARTS_MAX,
     message::{
-        Capacity, Condition, Cursor, FeedAction, FeedConfig, FeedStatus, ObjectRequest, ObjectResponse, ReadPart,
-        Request, RequestBody, Response, ResponseBody, WriteOptions,
+        Capacity, Condition, Cursor, FeedAction, FeedConfig, FeedStatus, ObjectRequest, ObjectResponse, PauseAction,
+        ReadPart, Request, RequestBody, Response, ResponseBody, WriteOptions,
     },
     object::{ByteRange, CHUNK_BYTES, ObjectInfo, Run, RunId, salted},
     security::Credentials,
@@ -576,6 +576,12 @@ impl StarClient {
         reader.filter(|reader| reader.info().version == version).ok_or_else(|| replaced(&key))
     }
 
+    /// For backups: returns a reader of an object whose description and runs were read earlier, from `offset` on.
+    #[doc(hidden)]
+    pub fn reader_of_runs(&self, key: &str, info: ObjectInfo, runs: Vec<Run>, offset: u64) -> ObjectReader {
+        ObjectReader::new(self, Key::new(key), (offset..).into(), (info, runs, Bytes::new()))
+    }
+
     /// Returns the size, version and attributes of `key`'s object, or `None` if the key has no object.
     pub async fn stat(&self, key: &str) -> Result<Option<ObjectInfo>, ClientError> {
         if let MappedRead::Answer(found) = self.router.servers().describe_mapped(KeyRef::new(key)) {
@@ -789,6 +795,12 @@ impl StarClient {
     /// Returns the present position for a watch of `prefix`. Take it before a listing, and the watch has all that the listing lacks.
     pub async fn cursor(&self, prefix: &str) -> Result<Cursor, ClientError> {
         Ok(self.subscribe(prefix).await?.cursor())
+    }
+
+    /// For backups: returns positions for [`Subscription::next_until`] that cover every write which is committed when the call begins.
+    #[doc(hidden)]
+    pub async fn ends_of_shards(&self, pause: PauseAction) -> Result<Cursor, ClientError> {
+        feed::ends(&self.router, pause).await
     }
 
     /// Lists all objects under `prefix`, and returns the cursor from which [`Self::subscribe_after`] continues that listing.

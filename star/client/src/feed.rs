@@ -1,4 +1,4 @@
-//! The requests about feeds. Each shard has its own record of a feed, so they go to all shards.
+//! The requests about feeds, and for the ends of the shards. They go to all shards.
 
 use std::{
     collections::{BTreeMap, btree_map::Entry},
@@ -8,7 +8,9 @@ use std::{
 
 use star_core::{
     Clock, ErrorCode, StarId,
-    message::{Cursor, FeedAction, FeedName, FeedStatus, ObjectRequest, ObjectResponse, Request, ResponseBody},
+    message::{
+        Cursor, FeedAction, FeedName, FeedStatus, ObjectRequest, ObjectResponse, PauseAction, Request, ResponseBody,
+    },
     network::NetworkError,
 };
 use tokio::task::JoinSet;
@@ -64,6 +66,18 @@ pub(crate) async fn list(router: &Arc<Router>) -> Result<Vec<FeedStatus>, Client
         }
     }
     Ok(feeds.into_values().collect())
+}
+
+/// Returns a position in each shard beyond which no write was committed when the call began.
+pub(crate) async fn ends(router: &Arc<Router>, pause: PauseAction) -> Result<Cursor, ClientError> {
+    let stars = (0..router.wait_for_shards().await?).map(StarId);
+    let mut ends = Cursor::default();
+    for body in call_shards(router, stars.map(|star| (star, ObjectRequest::EndOfShard { star, pause }))).await? {
+        let ResponseBody::Object(response) = body else { return Err(ClientError::unexpected(body)) };
+        let ObjectResponse::End(end) = *response else { return Err(ClientError::unexpected(response)) };
+        ends.set(end);
+    }
+    Ok(ends)
 }
 
 /// Returns for each action whether its shard has found the feed.

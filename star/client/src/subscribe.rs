@@ -92,7 +92,7 @@ impl Subscription {
             router,
         };
         while !new.shards.iter().all(Shard::is_settled) {
-            new.receive().await?;
+            new.receive(true).await?;
         }
         new.has_start = true;
         new.finish_if_drained();
@@ -110,7 +110,27 @@ impl Subscription {
             if let Some(event) = self.try_next() {
                 return Ok(event);
             }
-            self.receive().await?;
+            self.receive(true).await?;
+        }
+    }
+
+    /// Like [`Self::next`], but returns `None` once all changes up to `end` are returned. Later ones may come before that.
+    ///
+    /// It polls without waiting. A position that never commits is never reached, so the caller needs a timeout.
+    #[doc(hidden)]
+    pub async fn next_until(&mut self, end: &Cursor) -> Result<Option<Event>, ClientError> {
+        for star in self.polls.extract_if(.., |poll| poll.waits).flat_map(|poll| poll.stars.clone()) {
+            self.shards[usize::from(star.0)].is_busy = false;
+        }
+        loop {
+            let event = self.try_next();
+            let is_reached = |end: &ShardPosition| {
+                self.cursor.get(end.star).is_some_and(|own| own.history == end.history && own.seq >= end.seq)
+            };
+            if event.is_some() || end.positions().iter().all(is_reached) {
+                return Ok(event);
+            }
+            self.receive(false).await?;
         }
     }
 
@@ -176,8 +196,8 @@ impl Subscription {
     }
 
     /// Polls all idle shards, and takes the first response.
-    async fn receive(&mut self) -> Result<(), ClientError> {
-        self.start_polls();
+    async fn receive(&mut self, may_wait: bool) -> Result<(), ClientError> {
+        self.start_polls(may_wait);
         let (poll, result) = poll_fn(|context| {
             let mut polls = self.polls.iter_mut().enumerate();
             match polls.find_map(|(index, poll)| Some((index, poll.result(context)?))) {
@@ -195,11 +215,11 @@ impl Subscription {
         }
     }
 
-    fn start_polls(&mut self) {
+    fn start_polls(&mut self, may_wait: bool) {
         shard::choose_servers(&mut self.shards, self.router.servers(), &self.failed_servers, self.first_server);
         while let Some(first) = self.shards.iter().find(|shard| !shard.is_busy) {
             let server = Arc::clone(first.server().expect("every idle shard has a server"));
-            let waits = first.is_settled();
+            let waits = may_wait && first.is_settled();
             let shares_poll = |shard: &&Shard| shard.star == first.star || (!shard.is_busy && shard.goes_with(first));
             let mut stars: Vec<_> = self.shards.iter().filter(shares_poll).map(|shard| shard.star).collect();
             // After a failover, one poll replaces the server's two.

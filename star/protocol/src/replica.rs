@@ -12,7 +12,7 @@ use star_types::{
     error::ErrorCode,
     ids::{ClientId, Epoch, Incarnation, RequestId, Seq, ServerId, StarId, Version},
     key::Key,
-    message::{Condition, ObjectResponse, ReadPart, ResponseBody, ShardPosition},
+    message::{Condition, ObjectResponse, PauseAction, ReadPart, ResponseBody, ShardPosition},
     note::Note,
     object::{Attributes, Trailer},
     planted::is_planted,
@@ -2891,6 +2891,16 @@ impl Replica {
             self.write_limits.set(from, last, cx.now);
             self.release_writes(cx);
         }
+    }
+
+    /// Returns a position beyond which no write is committed anywhere. The leader also begins or ends its pause.
+    pub(crate) fn end_of_shard(&mut self, cx: &mut Context<'_, impl Io>, pause: PauseAction) -> ShardPosition {
+        let end = ShardPosition { seq: self.order.last(), ..self.end_of_changes() };
+        if self.view.is_leader() {
+            self.write_limits.pause(pause, cx.now);
+            self.release_writes(cx);
+        }
+        end
     }
 
     /// Expires old limits, and stamps the waiting writes that the others permit.

@@ -8,7 +8,7 @@ use star_types::{
     error::ErrorCode,
     ids::{Epoch, Incarnation, RequestId, ServerId, StarId},
     key::Key,
-    message::{Condition, Request, RequestBody, ResponseBody},
+    message::{Condition, ObjectResponse, Request, RequestBody, ResponseBody},
     protocol::{Effects, Input, Protocol, TICK_MS, Token},
     store::{Encoding, MemoryStore},
     time::Time,
@@ -57,6 +57,7 @@ impl Effects<Message> for Sender<'_> {
             ResponseBody::Written { .. } => self.cluster.written += 1,
             ResponseBody::Value { .. } => self.cluster.values_read += 1,
             ResponseBody::Error(failure) if failure.code == ErrorCode::Unfinished => self.cluster.unfinished += 1,
+            ResponseBody::Object(response) if matches!(**response, ObjectResponse::End(_)) => {}
             _ => panic!("{body:?}"),
         }
     }

@@ -160,6 +160,7 @@ fn write(response: &ObjectResponse, value: &[u8], out: &mut Vec<u8>, write_value
         ObjectResponse::Deleted { count, more } => write_text(out, &format!(r#""deleted":{count},"more":{more}"#)),
         ObjectResponse::Time(time) => write_text(out, &format!(r#""now_ms":{}"#, time.now_ms)),
         ObjectResponse::Scrub(scrub) => write_text(out, &format!(r#""differences":{}"#, scrub.differences)),
+        ObjectResponse::End(position) => write_text(out, &format!(r#""seq":{}"#, position.seq.0)),
         ObjectResponse::Feeds(feeds) => {
             write_text(out, r#""feeds":"#);
             write_json(out, feeds);

@@ -3,7 +3,9 @@
 use compact_str::CompactString;
 use serde::{Deserialize, Serialize};
 
-use super::{Condition, FeedAction, FeedName, FeedStatus, Operation, Request, RequestBody, ResponseBody};
+use super::{
+    Condition, FeedAction, FeedName, FeedStatus, Operation, Request, RequestBody, ResponseBody, ShardPosition,
+};
 use crate::{
     bounded,
     ids::{RequestId, StarId, Version},
@@ -142,6 +144,29 @@ pub enum ObjectRequest {
         /// See [`FeedName::caller`]. Such a caller sees only the feeds that it consumes.
         caller: Option<CompactString>,
     },
+    /// Asks for a position in a shard beyond which no write is committed yet, at any server.
+    EndOfShard {
+        /// A shard that the server serves.
+        star: StarId,
+        /// What its leader does then. Other servers ignore it.
+        pause: PauseAction,
+    },
+}
+
+/// Lets a backup find a moment without writes. A pause may be refused or end early, so nothing may rely on it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum PauseAction {
+    /// Changes nothing.
+    Keep,
+    /// Delays new writes for less than 100 ms, unless a pause has begun within [`Self::INTERVAL`].
+    Begin,
+    /// Lets writes continue.
+    End,
+}
+
+impl PauseAction {
+    /// The least time between the beginnings of two pauses of a shard.
+    pub const INTERVAL: std::time::Duration = std::time::Duration::from_secs(1);
 }
 
 /// What a write stores beside an object's bytes.
@@ -227,6 +252,7 @@ impl ObjectRequest {
             | Self::TestWrite { .. }
             | Self::Scrub { .. }
             | Self::Feed { .. }
+            | Self::EndOfShard { .. }
             | Self::ListFeeds { .. } => None,
         }
     }
@@ -237,7 +263,11 @@ impl ObjectRequest {
             Self::Put { .. } => Operation::Set,
             Self::PutChunk { .. } => Operation::SetChunk,
             Self::Hold { .. } | Self::CheckSpace { .. } | Self::SetGuard { .. } | Self::Feed { .. } => Operation::Other,
-            Self::Time | Self::TestWrite { .. } | Self::Scrub { .. } | Self::ListFeeds { .. } => Operation::Status,
+            Self::Time
+            | Self::TestWrite { .. }
+            | Self::Scrub { .. }
+            | Self::ListFeeds { .. }
+            | Self::EndOfShard { .. } => Operation::Status,
             Self::Read { .. } => Operation::Get,
             Self::ReadChunk { .. } => Operation::GetChunk,
             Self::DeletePrefix { .. } | Self::DeleteByRules { .. } => Operation::Delete,
@@ -260,6 +290,7 @@ impl ObjectRequest {
             | Self::TestWrite { .. }
             | Self::Scrub { .. }
             | Self::Feed { .. }
+            | Self::EndOfShard { .. }
             | Self::ListFeeds { .. } => None,
         }
     }
@@ -327,6 +358,8 @@ pub enum ObjectResponse {
     Scrub(crate::status::ScrubStatus),
     /// The feeds of a shard.
     Feeds(#[serde(deserialize_with = "bounded::list::<_, _, LIST_MAX>")] Vec<FeedStatus>),
+    /// The end of a shard.
+    End(ShardPosition),
 }
 
 impl From<ObjectResponse> for ResponseBody {

@@ -1,7 +1,10 @@
 //! One run: copies what has changed in a cluster, and writes a manifest of everything.
 
 mod copier;
+mod follower;
 mod known;
+mod overlay;
+mod snapshot;
 mod values;
 
 use std::{
@@ -21,7 +24,7 @@ use self::{copier::Copier, known::Known};
 use super::{
     Repository, RepositoryError, Result, RunId,
     error::unless_removed,
-    format::{Content, Digest, Header, Note, RunRecord, StarHistory, Totals},
+    format::{Content, Digest, Entry, Header, Note, RunRecord, StarHistory, Totals},
     key_files::replace_lost_key_files,
     manifest::ManifestWriter,
     names::RunFile,
@@ -31,7 +34,7 @@ use super::{
 };
 use crate::{Flaw, cluster_state};
 
-/// How many runs a backup begins, if the cluster may lose writes during each, or the repository a pack.
+/// How many runs a backup begins, if the cluster may lose writes or changes during each, or the repository a pack.
 const RUNS_MAX: u32 = 3;
 
 /// The settings of a backup into a repository.
@@ -115,7 +118,8 @@ pub(super) fn run(
         repository.write_run_file(id, RunFile::Begin, &header)?;
         on_event(BackupEvent::Began(id));
         let mut session = Session::new(repository, id, options, on_event);
-        let copied = copy(repository, &cluster, &mut session, header).and_then(|mut record| {
+        let copied = copy(repository, &cluster, &mut session, header, runs < RUNS_MAX).and_then(|record| {
+            let Some(mut record) = record else { return Ok(None) };
             let loss = cluster_state::loss_between(&state, &cluster.state(&mut session)?);
             if let Some(loss) = loss {
                 if runs < RUNS_MAX {
@@ -145,8 +149,14 @@ pub(super) fn run(
     }
 }
 
-/// Stores all blobs of a run, and returns its record.
-fn copy(repository: &Repository, cluster: &Cluster, session: &mut Session<'_>, header: Header) -> Result<RunRecord> {
+/// Stores all blobs of a run, and returns its record. Returns `None` if another run must follow, which needs `may_restart`.
+fn copy(
+    repository: &Repository,
+    cluster: &Cluster,
+    session: &mut Session<'_>,
+    header: Header,
+    may_restart: bool,
+) -> Result<Option<RunRecord>> {
     let began = Clock.now();
     // Only what is listed after the run's first file is safe from a prune.
     let mut listing = repository.list_runs()?;
@@ -157,11 +167,12 @@ fn copy(repository: &Repository, cluster: &Cluster, session: &mut Session<'_>, h
     if let Some(parent) = &parent {
         check_changed_packs(repository, parent, &mut inventory, &packs, session)?;
     }
-    let (segments, used, mut record) = Known::with_temporary_file(session.id, &header, &inventory, |known| {
+    let copied = Known::with_temporary_file(session.id, &header, &inventory, |known| {
         known.load(repository, &listing, parent.as_ref(), &packs, session)?;
         let manifest = ManifestWriter::new(parent.map_or_default(|parent| parent.segments));
-        Copier::new(cluster, session, known, &packs, manifest).copy_all(header.clone())
+        Copier::new(cluster, session, known, &packs, manifest).copy_all(header.clone(), may_restart)
     })?;
+    let Some(((segments, used), mut record)) = copied else { return Ok(None) };
     let Totals { has_matches, lacks_records, .. } = session.totals;
     if session.options.needs_match && (lacks_records || !has_matches && record.gaps.is_empty()) {
         return Err(RepositoryError::NoMatch(header.prefix));
@@ -184,7 +195,7 @@ fn copy(repository: &Repository, cluster: &Cluster, session: &mut Session<'_>, h
     record.totals = session.totals();
     record.site.clone_from(&session.options.site);
     record.ended_ms = header.started_ms + Clock.now().since(began).as_millis() as u64;
-    Ok(record)
+    Ok(Some(record))
 }
 
 /// Returns the latest run with the same keys, or else with some of them.
@@ -304,6 +315,12 @@ impl<'a> Session<'a> {
             self.notes_weight += entry.key.len() + 2 * info.attributes.bytes();
         }
         self.notes.push(note);
+    }
+
+    /// Adds a copied object to the next checkpoint.
+    fn noted(&mut self, key: &str, content: Content) -> Content {
+        self.note(Note::Entry(Entry { key: key.to_owned(), content: content.clone() }));
+        content
     }
 
     /// Reports progress, and writes a checkpoint if one is due. Fails if the run must stop.

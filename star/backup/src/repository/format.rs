@@ -229,7 +229,7 @@ pub struct RunRecord {
 }
 
 impl RunRecord {
-    /// Returns whether the run has saved every selected key that existed throughout it.
+    /// Returns whether the run has all selected keys. Since 0.4.0, they are then from one instant.
     pub fn is_complete(&self) -> bool {
         self.totals.omitted == 0 && self.gaps.is_empty()
     }

@@ -3,8 +3,10 @@
 use serde_json::{Value, json};
 use star_core::{
     KeyRef, StarId,
-    message::{FeedName, Local, ObjectRequest, Request, WatchRequest, frame::FrameKind},
-    object::SYSTEM_PREFIX,
+    message::{
+        Cursor, FeedAction, FeedName, Local, ObjectRequest, PauseAction, Request, WatchRequest, frame::FrameKind,
+    },
+    object::{SECRET_PREFIX, SYSTEM_PREFIX},
 };
 
 use crate::keys::{
@@ -58,6 +60,10 @@ fn only_admins_manage_a_feed_and_only_its_consumer_reads_it() {
     let feed = FeedName { name: "f".into(), caller: Some("consumer".into()) };
     let forged = Request::from(ObjectRequest::ListFeeds { star: StarId(0), caller: feed.caller.clone() });
     assert_eq!(other.exchange(&compact(FrameKind::Request, 1, &forged))["feeds"], json!([]));
+    let cursor: Cursor = all["next"].as_str().expect("a cursor").parse().expect("a valid cursor");
+    let action = FeedAction::Acknowledge { cluster: cursor.cluster(), position: cursor.positions()[0] };
+    let forged = Request::from(ObjectRequest::Feed { star: StarId(0), feed: feed.clone(), action });
+    assert_eq!(outcome(&other.exchange(&compact(FrameKind::Request, 1, &forged))), "FORBIDDEN");
     let forged = Local::Watch(Box::new(WatchRequest {
         feed: Some(feed),
         stars: vec![StarId(0)],
@@ -73,18 +79,33 @@ fn only_admins_manage_a_feed_and_only_its_consumer_reads_it() {
 }
 
 #[test]
-fn only_admins_see_changes_of_system_keys() {
+fn a_key_sees_changes_only_of_the_system_keys_that_it_may_list() {
     let server = Server::start(1, "auto", "");
     let addr = &server.ports[0].addr;
     let mut admin = server.log_in(addr, &server.cluster.new_key("admin", &["--admin"]));
     let mut reader = server.log_in(addr, &server.cluster.new_key("reader", &["--read", ""]));
+    let mut narrow = server.log_in(addr, &server.cluster.new_key("narrow", &["--read", "bucket/"]));
     let watch = json!({"type": "WATCH", "prefix": SYSTEM_PREFIX, "wait_ms": 0});
-    admin.ok(&watch);
-    assert_eq!(outcome(&reader.ask(Codec::Json, &watch)), "FORBIDDEN");
-    admin.ok(&json!({"type": "CREATE_FEED", "star": 0, "feed": "f", "prefix": SYSTEM_PREFIX, "consumer": "reader"}));
-    let key = key_in_first_shard(&server, &format!("{SYSTEM_PREFIX}bucket/#record"));
-    admin.ok(&set(&key, "v"));
+    assert_eq!(outcome(&narrow.ask(Codec::Json, &watch)), "FORBIDDEN");
+    let watch = json!({"type": "WATCH", "prefix": SYSTEM_PREFIX, "wait_ms": 0, "after": reader.ok(&watch)["next"]});
+    admin.ok(&json!({"type": "CREATE_FEED", "star": 0, "feed": "f", "prefix": SYSTEM_PREFIX, "consumer": "narrow"}));
+    let record = key_in_first_shard(&server, &format!("{SYSTEM_PREFIX}bucket/#record"));
+    let secret = key_in_first_shard(&server, SECRET_PREFIX);
+    admin.ok(&set(&record, "v"));
+    admin.ok(&set(&secret, "v"));
+    assert_eq!(keys_of(&admin.ok(&watch)), [&record, &secret]);
+    assert_eq!(keys_of(&reader.ok(&watch)), [&record]);
     let read = json!({"type": "WATCH", "feed": "f", "stars": [0], "wait_ms": 0});
-    assert_eq!(keys_of(&admin.ok(&read)), [key]);
-    assert_eq!(reader.ok(&read)["notices"], json!([]));
+    assert_eq!(keys_of(&admin.ok(&read)), [&record, &secret]);
+    assert_eq!(narrow.ok(&read)["notices"], json!([]));
+}
+
+#[test]
+fn a_pause_needs_a_right_to_read() {
+    let server = Server::start(1, "auto", "");
+    let request = Request::from(ObjectRequest::EndOfShard { star: StarId(0), pause: PauseAction::Begin });
+    for (name, right, expected) in [("reader", "--read", "OK"), ("adder", "--add", "FORBIDDEN")] {
+        let mut client = server.log_in(&server.ports[0].addr, &server.cluster.new_key(name, &[right, "a/"]));
+        assert_eq!(outcome(&client.exchange(&compact(FrameKind::Request, 1, &request))), expected);
+    }
 }

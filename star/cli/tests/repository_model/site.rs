@@ -97,7 +97,7 @@ impl Site {
     }
 
     /// Returns `None` for the status 404.
-    fn try_s3(&self, method: &str, path: &str, body: &[u8]) -> Option<Vec<u8>> {
+    pub(super) fn try_s3(&self, method: &str, path: &str, body: &[u8]) -> Option<Vec<u8>> {
         let url = format!("http://{}{}", self.host, presign(method, &self.host, &format!("/{path}"), KEY_ID, SECRET));
         let mut status = 0;
         let mut answer = Vec::new();

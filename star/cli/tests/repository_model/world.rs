@@ -41,7 +41,7 @@ pub(super) struct Fixture {
     /// An empty repository, whose key all seeds use.
     template: Repository,
     pub(super) key_files: Vec<(String, Vec<u8>)>,
-    runtime: Runtime,
+    pub(super) runtime: Runtime,
 }
 
 impl Fixture {
@@ -313,7 +313,7 @@ impl<'a> World<'a> {
 }
 
 /// Restores a run as `star restore` does.
-fn restore_run(
+pub(super) fn restore_run(
     repository: &Repository,
     run: RunId,
     client: &StarClient,

@@ -158,7 +158,7 @@ impl ObjectReader {
         reader
     }
 
-    fn new(
+    pub(crate) fn new(
         client: &StarClient,
         key: Key,
         range: ByteRange,

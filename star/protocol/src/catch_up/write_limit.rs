@@ -1,7 +1,7 @@
 //! Backpressure for catch-up: a learner limits how far the leader may order writes, so that they cannot outrun it.
 //!
 //! The leader holds a write beyond the limit without a stamp, as if it had arrived later. So safety does not depend on limits. A limit
-//! expires unless the learner renews it, which it does only when it makes progress.
+//! expires unless the learner renews it, which it does only when it makes progress. A backup's short pause is such a limit too.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -12,6 +12,7 @@ use star_types::{
     View,
     collections::Set,
     ids::{Seq, ServerId},
+    message::PauseAction,
     time::Time,
 };
 
@@ -52,6 +53,9 @@ fn window(config: &NodeConfig, recent: &ChangeLog) -> usize {
 const LIFETIME_MIN: Duration = Duration::from_millis(500);
 const LIFETIME_MAX: Duration = Duration::from_secs(4);
 
+/// The next tick ends a pause, so a write waits for less than 100 ms.
+const PAUSE: Duration = Duration::from_millis(70);
+
 /// The writes that a learner permits.
 #[derive(Debug, Default)]
 pub(super) struct WriteBudget {
@@ -79,6 +83,9 @@ impl WriteBudget {
 #[derive(Debug, Default)]
 pub(crate) struct WriteLimits {
     by_learner: BTreeMap<ServerId, Limit>,
+    /// When the present pause ends, and when the next may begin.
+    paused_until: Time,
+    next_pause: Time,
     /// The lowest limit that has not expired.
     lowest: Option<Seq>,
     /// The waiting writes, in order of arrival. `[replication] buffer_bytes_max` at their origins bounds them.
@@ -128,10 +135,22 @@ impl WriteLimits {
         limit.received_at = now;
     }
 
+    /// Begins or ends a pause. That counts from the next [`Self::update`].
+    pub(crate) fn pause(&mut self, action: PauseAction, now: Time) {
+        match action {
+            PauseAction::Begin if now >= self.next_pause => {
+                self.paused_until = now + PAUSE;
+                self.next_pause = now + PauseAction::INTERVAL;
+            }
+            PauseAction::End => self.paused_until = now,
+            PauseAction::Begin | PauseAction::Keep => {}
+        }
+    }
+
     /// Finds the lowest limit that has not expired.
     pub(crate) fn update(&mut self, now: Time) {
         let valid = self.by_learner.values().filter(|limit| now.since(limit.received_at) < limit.lifetime);
-        self.lowest = valid.map(|limit| limit.last).min();
+        self.lowest = valid.map(|limit| limit.last).chain((now < self.paused_until).then_some(Seq(0))).min();
     }
 
     pub(crate) fn has_waiting(&self) -> bool {

@@ -2,7 +2,9 @@
 
 use star_types::{
     ids::{Seq, ServerId, StarId},
-    message::{ChangeBatch, Cursor, FeedAction, FeedConfig, FeedName, ObjectRequest, ResponseBody, WatchRequest},
+    message::{
+        ChangeBatch, Cursor, FeedAction, FeedConfig, FeedName, ObjectRequest, PauseAction, ResponseBody, WatchRequest,
+    },
     protocol::{Input, Token},
     store::prelude::*,
 };
@@ -116,4 +118,31 @@ fn only_its_own_prefix_wakes_a_request() {
     }
     let [ResponseBody::Changes(batch)] = &responses[..] else { panic!("{responses:?}") };
     assert!(batch.changes.iter().map(|change| change.seq.0).eq(201..=300));
+}
+
+#[test]
+fn a_pause_ends_within_100_ms_and_cannot_be_extended() {
+    let mut cluster = cluster();
+    let pause = |cluster: &mut Cluster, pause| {
+        let request = ObjectRequest::EndOfShard { star: StarId(0), pause }.into();
+        cluster.turn(0, vec![Input::Request { token: TOKEN, request }]);
+        cluster.send_deferred();
+    };
+    let mut ticks_without_commit = Vec::new();
+    for tick in 0..60 {
+        pause(&mut cluster, PauseAction::Begin);
+        let written = cluster.written;
+        cluster.write(1, 1);
+        cluster.tick();
+        ticks_without_commit.extend((cluster.written == written).then_some(tick));
+    }
+    assert_eq!((&ticks_without_commit[..], cluster.written), (&[0, 1, 2, 50, 51, 52][..], 60));
+
+    (0..50).for_each(|_| cluster.tick());
+    pause(&mut cluster, PauseAction::Begin);
+    cluster.write(0, 1);
+    pause(&mut cluster, PauseAction::Keep);
+    assert_eq!(cluster.written, 60);
+    pause(&mut cluster, PauseAction::End);
+    assert_eq!(cluster.written, 61);
 }

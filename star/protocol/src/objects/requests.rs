@@ -87,6 +87,10 @@ fn ensure(holds: bool, code: ErrorCode, text: impl FnOnce() -> String) -> Result
     if holds { Ok(()) } else { Err(ResponseBody::error(code, text())) }
 }
 
+fn check_shard(config: &NodeConfig, star: StarId) -> Result<(), ResponseBody> {
+    ensure(star.0 < config.stars, ErrorCode::BadRequest, || format!("the cluster has no shard {star}"))
+}
+
 fn write(key: Key, operation: Operation, condition: Condition, request_id: RequestId, value: Bytes) -> Step {
     Step::Write(NewWrite { key, operation, condition, request_id, value, is_admitted: false }, None)
 }
@@ -197,6 +201,12 @@ impl ObjectRequests {
             ObjectRequest::Feed { star, .. } | ObjectRequest::ListFeeds { star, .. } => {
                 self.feed_request(replicas, cx, star, Arrived { at, token, request, value })?
             }
+            ObjectRequest::EndOfShard { star, pause } => {
+                check_shard(cx.config, star)?;
+                let replica = cx.touch(&mut replicas[usize::from(star.0)]);
+                check(replica.view.refuse_service(cx))?;
+                Step::Reply(ObjectResponse::End(replica.end_of_shard(cx, pause)).into())
+            }
             ObjectRequest::Read { key, part, if_version } => Step::Read(key, ReadKind::Object { part, if_version }),
             ObjectRequest::ReadChunk { run, index, range, .. } => {
                 let kind = ReadKind::Object { part: ReadPart::Bytes(range), if_version: None };
@@ -219,7 +229,7 @@ impl ObjectRequests {
         star: StarId,
         arrived: Arrived,
     ) -> Result<Step, ResponseBody> {
-        ensure(star.0 < cx.config.stars, ErrorCode::BadRequest, || format!("the cluster has no shard {star}"))?;
+        check_shard(cx.config, star)?;
         let replica = &replicas[usize::from(star.0)];
         check(replica.view.refuse_service(cx))?;
         let shard = replica.shard(cx);
@@ -268,7 +278,7 @@ impl ObjectRequests {
     /// Returns a write whose condition never holds. All members store and ack it like any other, and then discard it.
     fn test_write(&mut self, cx: &Context<'_, impl Io>, star: StarId) -> Result<Step, ResponseBody> {
         let stars = cx.config.stars;
-        ensure(star.0 < stars, ErrorCode::BadRequest, || format!("the cluster has no shard {star}"))?;
+        check_shard(cx.config, star)?;
         let (until, count) = &mut self.test_writes;
         if cx.now >= *until {
             (*until, *count) = (cx.now + Duration::from_secs(1), 0);

@@ -1,14 +1,16 @@
 //! Compares a cluster's listing with the parent's manifest, and copies the objects that differ.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, mem};
 
 use star_client::{ClientError, ErrorCode, ListEntry, Object, ObjectInfo};
 use star_core::{StarId, Version, object::is_system};
-use star_s3::restore::{Role, classify, content_of_copy, is_match, is_selected, record_prefixes};
+use star_s3::restore::{Role, classify, is_match, is_selected, record_prefixes};
 
 use super::{
     BackupEvent, Cluster, Session, Stall,
+    follower::Follower,
     known::Known,
+    snapshot::{Outcome, Snapshot},
     values::{EarlierBlobs, ValueCopy},
 };
 use crate::{
@@ -21,16 +23,17 @@ use crate::{
     fetch::{self, Fetcher},
     repository::{
         RepositoryError, Result,
-        format::{Content, Entry, Header, Note, PackId, RunRecord, Segment, Totals},
-        manifest::ManifestWriter,
+        format::{Content, Entry, Header, PackId, RunRecord, Segment, Totals},
+        manifest::{ManifestWriter, rank},
         packs::Packs,
     },
 };
 
+/// A manifest, and the packs that it needs.
+pub(super) type Manifest = (Vec<Segment>, BTreeSet<PackId>);
+
 /// Smaller objects are read in batches. Larger ones may have chunks, which other objects can share.
 const BATCHED_BYTES_MAX: u64 = 256 << 10;
-/// A smaller value takes less space twice than its entry in the temporary file takes time.
-const SHARED_BYTES_MIN: u64 = 128;
 
 pub(super) struct Copier<'a, 's, 'k> {
     cluster: &'a Cluster,
@@ -40,6 +43,7 @@ pub(super) struct Copier<'a, 's, 'k> {
     manifest: ManifestWriter,
     fetcher: Fetcher,
     star_count: u16,
+    stall: Stall,
     /// The stars to list, if not all are served.
     stars: Option<Vec<StarId>>,
     gaps: Vec<String>,
@@ -63,6 +67,7 @@ impl<'a, 's, 'k> Copier<'a, 's, 'k> {
             packs,
             manifest,
             star_count: 0,
+            stall: Stall::default(),
             stars: None,
             gaps: Vec::new(),
             highest_version: Version(0),
@@ -70,12 +75,13 @@ impl<'a, 's, 'k> Copier<'a, 's, 'k> {
         }
     }
 
-    /// Returns the manifest, the packs that it needs, and the rest of the record.
-    pub(super) fn copy_all(mut self, header: Header) -> Result<(Vec<Segment>, BTreeSet<PackId>, RunRecord)> {
+    /// Returns the manifest and the rest of the record. Returns `None` if it has missed changes, and `may_restart`.
+    pub(super) fn copy_all(mut self, header: Header, may_restart: bool) -> Result<Option<(Manifest, RunRecord)>> {
         self.star_count = header.stars.len() as u16;
-        self.copy_listing(&header.prefix, &header.prefix)?;
+        let mut snapshot = Snapshot::new(self.cluster, self.follow(&header.prefix)?)?;
+        self.copy_listing(&header.prefix, &header.prefix, &mut snapshot)?;
         for prefix in record_prefixes(&header.prefix).iter().filter(|_| !is_system(&header.prefix)) {
-            match self.copy_listing(prefix, &header.prefix) {
+            match self.copy_listing(prefix, &header.prefix, &mut snapshot) {
                 // A backup has what its key may read.
                 Err(RepositoryError::Cluster(error)) if error.has_code(ErrorCode::Forbidden) => {
                     self.session.totals.lacks_records = true;
@@ -83,7 +89,20 @@ impl<'a, 's, 'k> Copier<'a, 's, 'k> {
                 result => result?,
             }
         }
-        let (segments, used) = self.manifest.finish(&mut self.session.writer)?;
+        // A run that lacks a shard cannot be a snapshot.
+        if self.gaps.is_empty() {
+            let failure = match snapshot.finish(self.known, self.session)? {
+                Outcome::Snapshot => None,
+                Outcome::MissedChanges if may_restart => return Ok(None),
+                Outcome::MissedChanges => Some("the servers no longer had all changes since its start".to_owned()),
+                Outcome::Failed(reason) => Some(reason),
+            };
+            if let Some(reason) = failure {
+                self.session.add_gap(&mut self.gaps, format!("the run is no snapshot: {reason}"));
+            }
+        }
+        let listed = mem::take(&mut self.manifest).finish(&mut self.session.writer)?;
+        let manifest = self.apply_overlay(listed, &snapshot, &header.prefix)?;
         let record = RunRecord {
             header,
             ended_ms: 0,
@@ -95,14 +114,78 @@ impl<'a, 's, 'k> Copier<'a, 's, 'k> {
             segments: Vec::new(),
             packs: Vec::new(),
         };
-        Ok((segments, used, record))
+        Ok(Some((manifest, record)))
+    }
+
+    /// Returns `None` if a shard stays unserved. The listing then leaves it out without waiting again.
+    fn follow(&mut self, selection: &str) -> Result<Option<Follower>> {
+        loop {
+            let error = match self.cluster.call(Follower::start(&self.cluster.client, selection)) {
+                Ok(follower) => {
+                    self.stall = Stall::default();
+                    return Ok(Some(follower));
+                }
+                Err(error) => error,
+            };
+            match self.cluster.wait(error, &mut self.stall, self.session) {
+                Err(RepositoryError::Cluster(error)) if error.retry() => return Ok(None),
+                waited => waited?,
+            }
+        }
+    }
+
+    /// Replaces the entries of the keys that have changed since they were listed, and reports the omitted ones.
+    fn apply_overlay(&mut self, listed: Manifest, snapshot: &Snapshot<'_>, selection: &str) -> Result<Manifest> {
+        let mut change = snapshot.overlay.next(None)?;
+        if change.is_none() && self.session.totals.omitted == 0 {
+            return Ok(listed);
+        }
+        self.session.writer.flush()?;
+        self.manifest = ManifestWriter::new(listed.0.clone());
+        // Adds the changes up to a key, or all. Returns whether that key has one.
+        let mut add_changes = |this: &mut Self, last: Option<&str>| -> Result<bool> {
+            let mut has_last = false;
+            while let Some((key, content)) = change.take_if(|(key, _)| last.is_none_or(|last| rank(key) <= rank(last)))
+            {
+                change = snapshot.overlay.next(Some(&key))?;
+                has_last = last == Some(&key);
+                if let Some(content) = content {
+                    this.session.totals.has_matches |= is_match(&key, selection);
+                    this.count(&key, &content, u64::wrapping_add);
+                    this.add_final(Entry { key, content })?;
+                }
+            }
+            Ok(has_last)
+        };
+        for segment in &listed.0 {
+            let entries =
+                segment.read(self.packs)?.ok_or_else(|| RepositoryError::Lost("this run's list of keys".into()))?;
+            for (key, content) in entries.iter() {
+                if add_changes(self, Some(key))? {
+                    self.count(key, content, u64::wrapping_sub);
+                } else {
+                    self.add_final(Entry { key: key.to_owned(), content: content.clone() })?;
+                }
+            }
+            self.session.tick()?;
+        }
+        add_changes(self, None)?;
+        mem::take(&mut self.manifest).finish(&mut self.session.writer)
+    }
+
+    fn add_final(&mut self, entry: Entry) -> Result<()> {
+        if let Content::Omitted(reason) = &entry.content {
+            self.session.report(BackupEvent::Flaw(&Flaw::Omitted { key: entry.key.clone(), reason: reason.clone() }));
+        }
+        self.manifest.seek(&entry.key, self.packs, &mut self.session.writer, |blob| self.known.is_usable(blob))?;
+        self.manifest.add(entry, &mut self.session.writer)
     }
 
     /// Copies the keys with `prefix` that belong to `selection`.
-    fn copy_listing(&mut self, prefix: &str, selection: &str) -> Result<()> {
+    fn copy_listing(&mut self, prefix: &str, selection: &str, snapshot: &mut Snapshot<'_>) -> Result<()> {
         let mut after = None::<String>;
         let mut listing = Listing::new(&self.cluster.client, prefix, self.stars.clone());
-        let mut stall = Stall::default();
+        let mut stall = mem::take(&mut self.stall);
         loop {
             match self.cluster.call(listing.next()) {
                 Ok(None) => return Ok(()),
@@ -115,6 +198,7 @@ impl<'a, 's, 'k> Copier<'a, 's, 'k> {
                         .iter()
                         .any(|entry| is_match(&entry.key, selection) && classify(&entry.key).role != Role::Transient);
                     self.copy_page(&page)?;
+                    snapshot.collect_changes()?;
                 }
                 Err(error) => {
                     match self.cluster.wait(error, &mut stall, self.session) {
@@ -165,7 +249,7 @@ impl<'a, 's, 'k> Copier<'a, 's, 'k> {
                 .as_ref()
                 .ok_or_else(|| ClientError::Unexpected(format!("{key:?} is listed without a description")))?;
             let mut extents = self.known.unchanged(key, info, self.manifest.earlier(key))?;
-            if extents.is_none() && info.size >= SHARED_BYTES_MIN && is_system(key) {
+            if extents.is_none() {
                 extents = self.known.content(key, info.size)?;
             }
             contents.push(match extents {
@@ -180,7 +264,9 @@ impl<'a, 's, 'k> Copier<'a, 's, 'k> {
         self.copy_small(&small, &mut contents)?;
         for (entry, content) in entries.iter().zip(contents) {
             if let Some(content) = content {
-                self.add(Entry { key: entry.key.clone(), content })?;
+                self.count(&entry.key, &content, u64::wrapping_add);
+                self.known.add_content(&entry.key, &content)?;
+                self.manifest.add(Entry { key: entry.key.clone(), content }, &mut self.session.writer)?;
             }
         }
         Ok(())
@@ -205,7 +291,7 @@ impl<'a, 's, 'k> Copier<'a, 's, 'k> {
                     {
                         let extent = EarlierBlobs::of(key, self.manifest.earlier(key), self.known)?
                             .store_value(&value, self.session)?;
-                        Some(self.noted(key, Content::Saved { info: (*info).clone(), extents: vec![extent] }))
+                        Some(self.session.noted(key, Content::Saved { info: (*info).clone(), extents: vec![extent] }))
                     }
                     _ => self.copy_one(key)?,
                 };
@@ -225,7 +311,7 @@ impl<'a, 's, 'k> Copier<'a, 's, 'k> {
         for _ in 0..READ_ATTEMPTS {
             match copy.run(self.known, self.session) {
                 Ok(Some(content)) => {
-                    let content = self.noted(key, content);
+                    let content = self.session.noted(key, content);
                     return self.session.tick().map(|()| Some(content));
                 }
                 Ok(None) if self.cluster.retry(self.session, async || is_listed(client, key, star_count).await)? => {}
@@ -240,39 +326,20 @@ impl<'a, 's, 'k> Copier<'a, 's, 'k> {
         Ok(Some(Content::Omitted(unread_reason(copy.holds_now).to_owned())))
     }
 
-    /// Adds a copied object to the next checkpoint.
-    fn noted(&mut self, key: &str, content: Content) -> Content {
-        self.session.note(Note::Entry(Entry { key: key.to_owned(), content: content.clone() }));
-        content
-    }
-
-    fn add(&mut self, entry: Entry) -> Result<()> {
+    /// Adds an entry to the figures, or subtracts it.
+    fn count(&mut self, key: &str, content: &Content, change: fn(u64, u64) -> u64) {
         let totals = &mut self.session.totals;
-        match &entry.content {
-            Content::Omitted(reason) => {
-                totals.omitted += 1;
-                self.session
-                    .report(BackupEvent::Flaw(&Flaw::Omitted { key: entry.key.clone(), reason: reason.clone() }));
+        let Content::Saved { info, .. } = content else { return totals.omitted = change(totals.omitted, 1) };
+        self.highest_version = self.highest_version.max(info.version);
+        let kind = classify(key);
+        match kind.role {
+            Role::Object => {
+                totals.objects = change(totals.objects, 1);
+                totals.object_bytes = change(totals.object_bytes, info.size);
             }
-            Content::Saved { info, extents } => {
-                self.highest_version = self.highest_version.max(info.version);
-                let kind = classify(&entry.key);
-                match kind.role {
-                    Role::Object => {
-                        totals.objects += 1;
-                        totals.object_bytes += info.size;
-                        if let Some(content_key) =
-                            content_of_copy(&entry.key, info).filter(|_| info.size >= SHARED_BYTES_MIN)
-                        {
-                            self.known.add_content(&content_key, extents)?;
-                        }
-                    }
-                    Role::Content => totals.versions += u64::from(kind.object.is_some()),
-                    Role::Versions => self.last_record_ms = self.last_record_ms.max(info.modified_ms.unwrap_or(0)),
-                    _ => {}
-                }
-            }
+            Role::Content => totals.versions = change(totals.versions, kind.object.is_some().into()),
+            Role::Versions => self.last_record_ms = self.last_record_ms.max(info.modified_ms.unwrap_or(0)),
+            _ => {}
         }
-        self.manifest.add(entry, &mut self.session.writer)
     }
 }

@@ -2,7 +2,12 @@
 
 use redb::{Database, ReadableTable, Table, TableDefinition, backends::FileBackend};
 use serde::{Serialize, de::DeserializeOwned};
-use star_core::{KeyRef, object::ObjectInfo, planted::is_planted};
+use star_core::{
+    KeyRef,
+    object::{ObjectInfo, is_system},
+    planted::is_planted,
+};
+use star_s3::restore::content_of_copy;
 
 use super::{BackupEvent, Session};
 use crate::repository::{
@@ -55,7 +60,15 @@ fn is_trusted(trust: &[Trust], key: &str, info: &ObjectInfo) -> bool {
     }
 }
 
-fn unusable(error: impl std::fmt::Display) -> RepositoryError {
+/// A smaller value takes less space twice than its entry in the temporary file takes time.
+const SHARED_BYTES_MIN: u64 = 128;
+
+pub(super) fn temporary_database() -> Result<Database> {
+    let file = FileBackend::new(tempfile::tempfile().map_err(unusable)?);
+    Database::builder().set_cache_size(CACHE_BYTES).create_with_backend(file).map_err(unusable)
+}
+
+pub(super) fn unusable(error: impl std::fmt::Display) -> RepositoryError {
     RepositoryError::Temporary(error.to_string())
 }
 
@@ -87,8 +100,7 @@ impl Known<'_> {
         inventory: &Inventory,
         work: impl FnOnce(&mut Known<'_>) -> Result<T>,
     ) -> Result<T> {
-        let file = FileBackend::new(tempfile::tempfile().map_err(unusable)?);
-        let database = Database::builder().set_cache_size(CACHE_BYTES).create_with_backend(file).map_err(unusable)?;
+        let database = temporary_database()?;
         let transaction = database.begin_write().map_err(unusable)?;
         let table = transaction.open_table(TableDefinition::new("known")).map_err(unusable)?;
         work(&mut Known { table, run, header, inventory, parent_trust: Vec::new(), has_resumed: false })
@@ -192,11 +204,25 @@ impl Known<'_> {
         if self.has_resumed { self.get(Kind::Resumed, key.as_bytes()) } else { Ok(None) }
     }
 
-    pub(super) fn add_content(&mut self, content_key: &str, extents: &[Extent]) -> Result<()> {
-        self.insert(Kind::Content, content_key.as_bytes(), &extents)
+    /// Records a user's object, if it is a copy of a version's content.
+    pub(super) fn add_content(&mut self, key: &str, content: &Content) -> Result<()> {
+        match content {
+            Content::Saved { info, extents }
+                if info.size >= SHARED_BYTES_MIN
+                    && !is_system(key)
+                    && let Some(content_key) = content_of_copy(key, info) =>
+            {
+                self.insert(Kind::Content, content_key.as_bytes(), extents)
+            }
+            _ => Ok(()),
+        }
     }
 
+    /// Returns the extents of a version's content, if a stored object is a copy of it.
     pub(super) fn content(&self, key: &str, size: u64) -> Result<Option<Vec<Extent>>> {
+        if size < SHARED_BYTES_MIN || !is_system(key) {
+            return Ok(None);
+        }
         let extents: Option<Vec<Extent>> = self.get(Kind::Content, key.as_bytes())?;
         Ok(extents.filter(|extents| extents.iter().map(|extent| extent.bytes).sum::<u64>() == size))
     }

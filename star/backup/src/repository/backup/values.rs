@@ -1,7 +1,7 @@
 //! Reads one object's value from the cluster, and stores the blobs of it that the repository lacks.
 
 use bytes::{Bytes, BytesMut};
-use star_client::{ClientError, ObjectInfo, ObjectReader};
+use star_client::{ClientError, ObjectInfo, ObjectReader, StarClient};
 use star_core::{
     Key,
     collections::Map,
@@ -39,6 +39,44 @@ impl EarlierBlobs {
     }
 }
 
+/// The response to a read of an object.
+pub(super) struct Fetched {
+    pub(super) info: ObjectInfo,
+    /// The first bytes of an object without chunks.
+    value: Bytes,
+    pub(super) runs: Vec<Run>,
+}
+
+impl Fetched {
+    /// Reads an object's description, and its runs or up to `bytes` of its value. Returns `None` if the key has no object.
+    pub(super) async fn read(client: &StarClient, key: &str, bytes: u64) -> Result<Option<Self>, ClientError> {
+        let part = ReadPart::BytesOrRuns((..bytes).into());
+        let response = client.call(ObjectRequest::Read { key: Key::new(key), part, if_version: None }.into()).await?;
+        let (info, runs) = match response.body {
+            ResponseBody::NotFound => return Ok(None),
+            ResponseBody::Object(body) => match *body {
+                ObjectResponse::Bytes(info, _) => (info, Vec::new()),
+                ObjectResponse::Runs(info, runs) => (info, runs),
+                _ => return Err(unexpected("a read without an object")),
+            },
+            _ => return Err(unexpected("a read without an object")),
+        };
+        // A short value would keep the whole buffer of its connection.
+        let is_short = response.value.len() < BLOB_BYTES as usize;
+        let value = if is_short { Bytes::copy_from_slice(&response.value) } else { response.value };
+        Ok(Some(Self { info, value, runs }))
+    }
+
+    pub(super) fn weight(&self) -> usize {
+        self.value.len() + self.info.attributes.bytes()
+    }
+
+    /// Returns a reader of an object with chunks. The servers keep those while it exists.
+    pub(super) fn reader(&self, client: &StarClient, key: &str, offset: u64) -> ObjectReader {
+        client.reader_of_runs(key, self.info.clone(), self.runs.clone(), offset)
+    }
+}
+
 /// One attempt to copy the latest object of a key.
 pub(super) struct ValueCopy<'a> {
     pub(super) cluster: &'a Cluster,
@@ -56,33 +94,19 @@ impl ValueCopy<'_> {
     pub(super) fn run(&self, known: &mut Known<'_>, session: &mut Session<'_>) -> Result<Option<Content>> {
         // A value without chunks cannot be held, so after an overwrite it is read at once.
         let first_bytes = if self.holds_now { u64::MAX } else { BLOB_BYTES };
-        let request = ObjectRequest::Read {
-            key: Key::new(self.key),
-            part: ReadPart::BytesOrRuns((..first_bytes).into()),
-            if_version: None,
-        };
-        let response = self.cluster.retry(session, async || self.cluster.client.call(request.clone().into()).await)?;
-        let (info, extents) = match response.body {
-            ResponseBody::NotFound => return Ok(None),
-            ResponseBody::Object(body) => match *body {
-                ObjectResponse::Bytes(info, _) => {
-                    let extent = self.copy_value(&info, &response.value, session)?;
-                    (info, vec![extent])
-                }
-                ObjectResponse::Runs(info, runs) => {
-                    let extents = self.copy_runs(&info, &runs, known, session)?;
-                    (info, extents)
-                }
-                _ => return Err(unexpected("a read without an object").into()),
-            },
-            _ => return Err(unexpected("a read without an object").into()),
-        };
-        let content = Content::Saved { info, extents };
-        if content.is_valid() {
-            Ok(Some(content))
+        let read = async || Fetched::read(&self.cluster.client, self.key, first_bytes).await;
+        self.cluster.retry(session, read)?.map(|fetched| self.store(&fetched, known, session)).transpose()
+    }
+
+    /// Stores an object, and reads what `fetched` lacks of it.
+    pub(super) fn store(&self, fetched: &Fetched, known: &mut Known<'_>, session: &mut Session<'_>) -> Result<Content> {
+        let extents = if fetched.runs.is_empty() {
+            vec![self.copy_value(&fetched.info, &fetched.value, session)?]
         } else {
-            Err(unexpected("a value of another size than its object").into())
-        }
+            self.copy_runs(fetched, known, session)?
+        };
+        let content = Content::Saved { info: fetched.info.clone(), extents };
+        if content.is_valid() { Ok(content) } else { Err(unexpected("a value of another size than its object").into()) }
     }
 
     /// Copies a value without chunks that begins with `first`. The rest is read in pieces, which bounds the memory.
@@ -103,18 +127,12 @@ impl ValueCopy<'_> {
         Ok(extent)
     }
 
-    fn copy_runs(
-        &self,
-        info: &ObjectInfo,
-        runs: &[Run],
-        known: &mut Known<'_>,
-        session: &mut Session<'_>,
-    ) -> Result<Vec<Extent>> {
+    fn copy_runs(&self, fetched: &Fetched, known: &mut Known<'_>, session: &mut Session<'_>) -> Result<Vec<Extent>> {
         let star = known.star_of(self.key);
         let mut stream = None;
         let mut offset = 0;
         let mut extents = Vec::new();
-        for run in runs {
+        for run in &fetched.runs {
             let mut blobs = Vec::new();
             for index in 0..run.bytes.div_ceil(BLOB_BYTES) {
                 let place = ChunkPlace { star, run: run.id, run_bytes: run.bytes, index };
@@ -123,7 +141,7 @@ impl ValueCopy<'_> {
                     stream = None;
                     blob
                 } else {
-                    let bytes = self.read(info, offset, length as usize, &mut stream, session)?;
+                    let bytes = self.read(fetched, offset, length as usize, &mut stream, session)?;
                     let blob = self.earlier.store(&bytes, session)?;
                     known.add_chunk(place, blob)?;
                     session.note(Note::Chunk(place, blob));
@@ -145,7 +163,7 @@ impl ValueCopy<'_> {
     /// Reads a part of the object. An open `stream` must be at `offset`.
     fn read(
         &self,
-        info: &ObjectInfo,
+        fetched: &Fetched,
         offset: u64,
         length: usize,
         stream: &mut Stream,
@@ -153,7 +171,7 @@ impl ValueCopy<'_> {
     ) -> Result<Bytes> {
         let mut stall = Stall::default();
         loop {
-            match self.cluster.call(self.read_once(info, offset, length, stream)) {
+            match self.cluster.call(self.read_once(fetched, offset, length, stream)) {
                 Ok(bytes) => return Ok(bytes),
                 Err(error) => {
                     *stream = None;
@@ -165,7 +183,7 @@ impl ValueCopy<'_> {
 
     async fn read_once(
         &self,
-        info: &ObjectInfo,
+        fetched: &Fetched,
         offset: u64,
         length: usize,
         stream: &mut Stream,
@@ -173,7 +191,7 @@ impl ValueCopy<'_> {
         let (reader, rest) = match stream {
             Some(open) => open,
             None => {
-                let reader = self.cluster.client.reader_of_version(self.key, info.version, offset..).await?;
+                let reader = fetched.reader(&self.cluster.client, self.key, offset);
                 if self.holds_now {
                     // The read may succeed without a hold.
                     let _ = reader.hold().await;

@@ -185,7 +185,7 @@ impl Events {
             BackupEvent::Began(run) => {
                 if self.has_begun {
                     self.progress.note(&format!(
-                        "the cluster or the repository may have lost data, so run {run} checks all keys again"
+                        "changes were missed, or data may have been lost, so run {run} checks all keys again"
                     ));
                 }
                 self.has_begun = true;
