@@ -264,11 +264,27 @@ def test_a_feed_ends_with_its_rules_or_its_bucket(gateway: Gateway, bucket: Buck
     assert attempt(gateway, "webhook", "remove", hook.name).returncode == 1
 
 
-def test_a_deleted_feed_is_repaired(gateway: Gateway, bucket: Bucket, hook: Hook) -> None:
+def test_a_deleted_feed_is_repaired_with_a_gap(gateway: Gateway, bucket: Bucket, hook: Hook) -> None:
     configure(bucket, rule(hook.name))
     assert not hook.events_so_far(bucket, "first")
     gateway.star("feed", "delete", f"s3:{bucket.name}:{hook.name}")
-    wait_until(lambda: bucket.put("k") and hook.events("k"))
+    wait_until(lambda: hook.events(""))
+    assert not hook.events_so_far(bucket, "k")
+    assert [event.name for event in hook.events()] == ["Put", "EventsMissed", "Put"]
+
+
+def test_sequencers_rise_when_a_bucket_gets_versioning(bucket: Bucket, hook: Hook) -> None:
+    configure(bucket, rule(hook.name))
+    keys = [f"k{number}" for number in range(20)]
+    for key in keys:
+        bucket.put(key)
+    bucket.set_versioning()
+    for key in keys:
+        bucket.delete(key)
+    wait_until(lambda: len(hook.events()) == 2 * len(keys))
+    for key in keys:
+        events = sorted(hook.events(key), key=lambda event: event.sequencer)
+        assert [event.name for event in events] == ["Put", "DeleteMarkerCreated"]
 
 
 @pytest.mark.parametrize(

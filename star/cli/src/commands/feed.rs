@@ -121,7 +121,9 @@ fn list(global: &GlobalArgs, feeds: &[FeedStatus]) -> CliResult {
     let mut table =
         output::table(&["feed", "prefixes", "consumer", "unread", "size", "lag", "limit used"], &[3, 4, 5, 6]);
     for feed in feeds {
-        let prefixes: Vec<_> = feed.config.prefixes.iter().map(|prefix| format!("{prefix:?}")).collect();
+        // A webhook's feed also covers the gateway's records of its bucket.
+        let shown = feed.config.prefixes.iter().filter(|prefix| !star_core::object::is_system(prefix));
+        let prefixes: Vec<_> = shown.map(|prefix| format!("{prefix:?}")).collect();
         table.add_row([
             output::printable(&feed.name),
             prefixes.join(" "),

@@ -9,7 +9,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use star_client::{Change, Cursor, Event as FeedEvent, Subscription};
+use star_client::{Change, Condition, Cursor, Event as FeedEvent, Subscription};
 use tokio::{
     sync::watch,
     task::JoinSet,
@@ -118,6 +118,12 @@ impl Delivery<'_> {
     async fn read(&self, mut changes: Subscription) -> Result<Infallible> {
         let client = &self.store.cluster.client;
         let mut tasks = JoinSet::new();
+        let gap_key = feeds::gap_key(self.bucket, self.target);
+        if let Some(gap) = client.stat(&gap_key).await? {
+            self.enqueue_gap(&*self.store.buckets().get(self.bucket).await?, &mut tasks).await?;
+            self.queue.wait_until(BTreeSet::is_empty).await;
+            client.delete(&gap_key, Condition::IfVersion(gap.version)).await?;
+        }
         loop {
             self.queue.wait_until(|open| open.len() < OPEN_MAX).await;
             let mut next = Some(changes.next().await?);
@@ -140,20 +146,23 @@ impl Delivery<'_> {
                             self.enqueue(&bucket, event, &mut tasks);
                         }
                     }
-                    FeedEvent::Missed => {
-                        error!(
-                            bucket = self.bucket,
-                            webhook = self.target,
-                            "notifications were lost: they exceeded their feed's limits, or a shard has lost writes. \
-                             The receiver gets s3:EventsMissed, and must list the bucket"
-                        );
-                        let gap = Event::gap(self.store.cluster.time().await?.now_ms);
-                        self.queue.push(String::new(), gap.message(&bucket, self.region, self.target), &mut tasks);
-                    }
+                    FeedEvent::Missed => self.enqueue_gap(&bucket, &mut tasks).await?,
                 }
             }
             self.position.send_replace(changes.cursor());
         }
+    }
+
+    async fn enqueue_gap(&self, bucket: &Bucket, tasks: &mut JoinSet<()>) -> Result<()> {
+        error!(
+            bucket = self.bucket,
+            webhook = self.target,
+            "notifications were lost: they exceeded their feed's limits, the feed was deleted, or a shard has lost writes. \
+             The receiver gets s3:EventsMissed, and must list the bucket"
+        );
+        let gap = Event::gap(self.store.cluster.time().await?.now_ms);
+        self.queue.push(String::new(), gap.message(bucket, self.region, self.target), tasks);
+        Ok(())
     }
 
     /// Adds one message for an event, however many of the target's rules select it.

@@ -63,6 +63,8 @@ impl Event {
             }
             (None, None) => return Vec::new(),
         };
+        // A head is in another shard than its object, and takes over once the bucket has versioning.
+        let phase = u8::from(change.key.starts_with(&heads));
         let event = |(index, outcome): (usize, Outcome)| {
             Some(Self {
                 name: NAMES.iter().find(|(cause, _)| *cause == outcome.cause)?.1,
@@ -71,7 +73,7 @@ impl Event {
                 size: outcome.size,
                 etag: outcome.etag,
                 version_id: outcome.id.filter(|id| id != NULL_VERSION || outcome.cause == Cause::Delete),
-                sequencer: format!("{:016X}{:016X}{index:02X}", history.0, change.seq.0),
+                sequencer: format!("{phase}{:015X}{:016X}{index:02X}", history.0, change.seq.0),
             })
         };
         outcomes.into_iter().enumerate().filter_map(event).collect()

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use star_client::{Condition, FeedConfig, FeedStatus, StarClient, WriteOptions};
+use star_client::{Condition, ErrorCode, FeedConfig, FeedStatus, StarClient, WriteOptions};
 use star_core::object::SYSTEM_PREFIX;
 use tokio::time::{Instant, sleep};
 
@@ -44,13 +44,33 @@ pub(super) fn route_of(feed: &FeedStatus) -> Option<(&str, &str)> {
 }
 
 /// Creates a feed in every shard that lacks it. It keeps the limits that it has in `existing`.
-pub(super) async fn create(client: &StarClient, bucket: &str, target: &str, existing: &[FeedStatus]) -> Result<()> {
+async fn create(client: &StarClient, bucket: &str, target: &str, existing: &[FeedStatus]) -> Result<()> {
     let prefixes = watched_prefixes(bucket, "").iter().map(Into::into).collect();
     let config = match existing.iter().find(|feed| route_of(feed) == Some((bucket, target))) {
         Some(feed) => feed.config.clone(),
         None => FeedConfig { prefixes, ..FeedConfig::new("") },
     };
     Ok(client.create_feed(&name(bucket, target), config).await?)
+}
+
+/// Returns whether some shard lacks a feed.
+pub(super) async fn is_missing(client: &StarClient, bucket: &str, target: &str) -> Result<bool> {
+    match client.read_feed(&name(bucket, target)).await {
+        Err(error) if error.has_code(ErrorCode::BadRequest) => Ok(true),
+        read => Ok(read.map(|_| false)?),
+    }
+}
+
+/// Returns the key that exists until a target knows that its feed was missing.
+pub(super) fn gap_key(bucket: &str, target: &str) -> String {
+    coordination_key(&format!("gap/{}", name(bucket, target)))
+}
+
+/// Creates a missing feed again, and records the gap first.
+pub(super) async fn replace(client: &StarClient, bucket: &str, target: &str) -> Result<()> {
+    let options = Space::Reserve.apply(WriteOptions::default());
+    client.put(&gap_key(bucket, target), "", options, Condition::Always).await?;
+    create(client, bucket, target, &client.feeds().await?).await
 }
 
 /// Gives a bucket a feed for each of `targets`, and deletes its other feeds.

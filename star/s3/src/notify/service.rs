@@ -23,6 +23,7 @@ use crate::{
 
 const POLL_EVERY: Duration = Duration::from_millis(500);
 const RETRY_AFTER: Duration = Duration::from_secs(1);
+const CREATED_WITHIN: Duration = Duration::from_secs(3);
 const WARN_EVERY: Duration = Duration::from_secs(60);
 /// A gateway may have stopped between its writes of a bucket's record, of the feeds and of the signal.
 const RECONCILE_EVERY: Duration = Duration::from_secs(60);
@@ -84,7 +85,7 @@ async fn keep_current(store: &Store, routes: &watch::Sender<Routes>) -> Infallib
     }
 }
 
-/// Returns the routes, and repairs the buckets whose feeds differ from their records.
+/// Returns the routes, and deletes the feeds without a rule. A delivery replaces a missing feed.
 async fn reconcile(store: &Store) -> Result<Routes> {
     let feeds = store.cluster.client.feeds().await?;
     let existing: BTreeSet<_> = feeds.iter().filter_map(feeds::route_of).collect();
@@ -103,8 +104,8 @@ async fn reconcile(store: &Store) -> Result<Routes> {
                     ),
                 }
             }
-            let own = existing.iter().filter(|(bucket, _)| bucket == name).map(|(_, target)| *target);
-            if !own.eq(targets.iter().map(String::as_str))
+            let mut own = existing.iter().filter(|(bucket, _)| bucket == name).map(|(_, target)| *target);
+            if own.any(|target| !targets.contains(target))
                 && let Err(error) = store.buckets().align_feeds(name).await
             {
                 warn!(bucket = name, %error, "cannot repair the feeds of a bucket; the gateway tries again");
@@ -150,12 +151,16 @@ async fn keep_delivering(store: Rc<Store>, bucket: String, target: Target, regio
         Ok(store.buckets().find(&bucket).await?.is_some_and(|found| found.notified_targets().contains(webhook)))
     };
     let deliver = async || -> Result<()> {
-        if is_configured().await? {
-            // A gateway may have stopped after it had created the feed in some shards.
-            feeds::create(client, &bucket, webhook, &client.feeds().await?).await?;
-            if !is_configured().await? {
-                return store.buckets().align_feeds(&bucket).await;
+        if feeds::is_missing(client, &bucket, webhook).await? {
+            // The request that has added the rule may still be creating it.
+            sleep(CREATED_WITHIN).await;
+            if is_configured().await? && feeds::is_missing(client, &bucket, webhook).await? {
+                feeds::replace(client, &bucket, webhook).await?;
+                // The rule may have been removed meanwhile.
+                store.buckets().align_feeds(&bucket).await?;
             }
+        }
+        if is_configured().await? {
             Box::pin(delivery::run(&store, &bucket, &target, &region)).await?;
         }
         Ok(())
