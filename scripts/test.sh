@@ -106,9 +106,12 @@ declare -A suites=([python]=star/python/tests [s3]=star/s3/tests [admin]=star/cl
 
 # The S3 suite is the longest, so two processes share its files.
 suites[s3-rest]="${suites[s3]}"
-declare -A left_out=([s3]='*/test_[i-z]*.py' [s3-rest]='*/test_[!i-z]*.py')
+declare -A left_out=([s3]='test_[i-z]*.py' [s3-rest]='test_[!i-z]*.py')
 
-python_tests() { allowing_reruns pytest "$1" -m "$markers and not timed" --ignore-glob "${left_out[$1]:-none}" "$PWD/${suites[$1]}"; }
+python_tests() {
+    local suite="$PWD/${suites[$1]}"
+    allowing_reruns pytest "$1" -m "$markers and not timed" --ignore-glob "$suite/${left_out[$1]:-none}" "$suite"
+}
 
 timed_python_tests() {
     local name failed=0
