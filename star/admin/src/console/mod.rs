@@ -27,7 +27,7 @@ use crate::Cache;
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
 /// The path, type and content of each static file.
-const ASSETS: [(&str, &str, &str); 29] = [
+const ASSETS: [(&str, &str, &str); 31] = [
     ("/", "text/html; charset=utf-8", include_str!("assets/index.html")),
     ("/icon.svg", "image/svg+xml", include_str!("assets/icon.svg")),
     ("/style.css", "text/css; charset=utf-8", include_str!("assets/style.css")),
@@ -37,6 +37,7 @@ const ASSETS: [(&str, &str, &str); 29] = [
     ("/buckets.js", SCRIPT, include_str!("assets/buckets.js")),
     ("/chart.js", SCRIPT, include_str!("assets/chart.js")),
     ("/dom.js", SCRIPT, include_str!("assets/dom.js")),
+    ("/drops.js", SCRIPT, include_str!("assets/drops.js")),
     ("/folders.js", SCRIPT, include_str!("assets/folders.js")),
     ("/format.js", SCRIPT, include_str!("assets/format.js")),
     ("/forms.js", SCRIPT, include_str!("assets/forms.js")),
@@ -54,6 +55,7 @@ const ASSETS: [(&str, &str, &str); 29] = [
     ("/rollback.js", SCRIPT, include_str!("assets/rollback.js")),
     ("/s3.js", SCRIPT, include_str!("assets/s3.js")),
     ("/share.js", SCRIPT, include_str!("assets/share.js")),
+    ("/unfinished-uploads.js", SCRIPT, include_str!("assets/unfinished-uploads.js")),
     ("/uploads.js", SCRIPT, include_str!("assets/uploads.js")),
     ("/usage.js", SCRIPT, include_str!("assets/usage.js")),
     ("/xml-tree.js", SCRIPT, include_str!("assets/xml-tree.js")),

@@ -57,10 +57,23 @@ def test_the_list_scans_two_buckets_at_a_time_and_reuses_the_results(site: Site,
     expect(usage.first).to_contain_text("0 B, 0 objectsMeasured just now")
     assert scanned[3:] == ["bbb", "aaa"]
 
+    # A new bucket does not get the size of a deleted one with its name.
+    page.locator("tr:has-text('bbb')").get_by_role("link", name="Settings").click()
+    expect(panel(page, "Usage and quota")).to_contain_text("3 B")
+    site.s3.delete_object(Bucket="bbb", Key="new")
+    click(page, "Delete bucket")
+    page.get_by_label("Type its name").fill("bbb")
+    click(page, "Delete", "dialog")
+    click(page, "Create a bucket")
+    page.get_by_label("Name", exact=True).fill("bbb")
+    click(page, "Create", "dialog")
+    expect(page.locator("tr:has-text('bbb')")).to_contain_text("0 B, 0 objects")
+    assert scanned[5:] == ["bbb"]
+
     page.clock.set_system_time(datetime(2999, 1, 1, tzinfo=UTC))
     return_to_list()
     expect(usage).to_contain_text(["Measured just now"] * 3)
-    assert scanned[5:] == ["aaa", "bbb", "ccc"]
+    assert scanned[6:] == ["aaa", "bbb", "ccc"]
 
 
 def test_the_lifecycle_form_changes_only_what_the_user_changed(site: Site, page: Page) -> None:

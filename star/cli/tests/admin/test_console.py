@@ -22,7 +22,7 @@ def test_an_object_full_of_markup_stays_text(star: Deployment, open_server: str,
     expect(page.locator("dialog")).to_contain_text(FOLDER + NAME)
     assert star.run("get", FOLDER + NAME) == b"first"
     click(page, "Replace")
-    expect(page.locator("#uploads")).to_be_empty()
+    expect(page.locator("#uploads")).to_contain_text("Upload finished: 1 file")
     assert star.run("get", FOLDER + NAME) == MARKUP
 
     page.get_by_role("link", name="All objects").click()
@@ -39,9 +39,14 @@ def test_an_object_full_of_markup_stays_text(star: Deployment, open_server: str,
     check_layouts(page, "details")
     click(page, "Close")
 
-    click(page, "Delete")
+    # Both clicks arrive before the dialog is open.
+    page.get_by_role("button", name="Delete").evaluate("(button) => { button.click(); button.click(); }")
     expect(page.locator("dialog")).to_contain_text("cannot be undone")
+    page.locator("dialog .primary").dispatch_event("click", {"detail": 2})
+    expect(page.locator("dialog .primary")).to_be_enabled()
+    assert star.run("get", FOLDER + NAME) == MARKUP
     click(page, "Delete", "dialog")
+    expect(page.locator("dialog")).to_have_count(0)
     expect(page.locator("#no-objects")).to_be_visible()
     assert star.run("ls") == b""
 
@@ -83,6 +88,7 @@ def test_the_page_turns_red_and_names_the_cure_when_a_server_is_killed(star: Dep
 
     os.kill(ready["servers"][0]["pid"], signal.SIGKILL)
     expect(banner).to_have_text(re.compile("Degraded: a is down.*restart it, or run star server remove a"))
+    expect(banner).to_contain_text(re.compile("To start a, press Ctrl-C .* star up, and run .* discards the objects"))
     expect(banner).to_have_css("background-color", "rgb(198, 40, 40)")
     check_layouts(page, "degraded")
     os.kill(ready["servers"][1]["pid"], signal.SIGKILL)
@@ -107,6 +113,7 @@ def test_keys_sign_in_and_are_added_and_revoked(star: Deployment, closed_server:
     expect(page.get_by_role("alert")).to_contain_text("only an admin key")
     click(page, "Sign out")
     expect(page.locator("#sign-in")).to_be_visible()
+    assert "outside" not in page.content()
 
     page.get_by_label("Key file").set_input_files(star.directory / "root.key")
     click(page, "Add a key")
@@ -142,6 +149,14 @@ def test_keys_sign_in_and_are_added_and_revoked(star: Deployment, closed_server:
     star.start("a")
     expect(page.locator("#entries tr")).to_have_count(3)
 
+    # Every other page recovers too.
+    page.route(re.compile("/api/buckets"), lambda route: route.fulfill(status=503, body="no server responds"))
+    page.get_by_role("link", name="Buckets").click()
+    expect(page.locator("#error")).to_contain_text("no server responds")
+    page.unroute_all()
+    expect(page.locator("#buckets-page")).to_contain_text("No buckets yet")
+    expect(page.locator("#error")).to_be_empty()
+
 
 def test_the_key_of_the_gateway_signs_in(star: Deployment, page: Page) -> None:
     ready = star.launch("s3", "--single", "--listen=127.0.0.1:0", "--set=admin.listen=127.0.0.1:0")
@@ -150,7 +165,7 @@ def test_the_key_of_the_gateway_signs_in(star: Deployment, page: Page) -> None:
     page.get_by_label("Secret").fill(ready["secret_key"])
     click(page, "Sign in")
     page.get_by_role("link", name="star/").click()
-    expect(page.get_by_label("Prefix")).to_have_value("star/")
+    expect(page.locator("#path")).to_have_text("All objects / star")
     upload(page, "empty", b"")
     expect(page.locator("#entries")).to_contain_text("0 B")
     assert star.run("ls", "--config", ready["config"]) == b"star/empty\n"

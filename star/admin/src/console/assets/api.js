@@ -17,6 +17,11 @@ export const signIn = (id, secret) =>
 
 export const signOut = () => [STORED_KEY, STORED_USAGE].forEach((name) => sessionStorage.removeItem(name));
 
+/** Runs an action once the cluster serves again, if the error is an outage. @type {(error: unknown, action: () => unknown) => void} */
+export function retryAfterOutage(error, action) {
+  if (error instanceof Unavailable) document.addEventListener("served", action, { once: true });
+}
+
 /**
  * @typedef {{
  *   body?: Blob | string, headers?: Record<string, string>, timeoutMs?: number, signal?: AbortSignal, onProgress?: (bytes: number) => void,
@@ -25,6 +30,7 @@ export const signOut = () => [STORED_KEY, STORED_USAGE].forEach((name) => sessio
 
 /**
  * Returns the finished request, whatever its status. It uses XMLHttpRequest, because `fetch` does not report the progress of an upload.
+ * If the tab's key is refused, the document gets the event `refused`, with the reason as its detail.
  * @type {(method: string, path: string, query: Record<string, string>, options?: Options) => Promise<XMLHttpRequest>}
  */
 export const send = (method, path, query, { body, headers = {}, timeoutMs = TIMEOUT_MS, signal, onProgress } = {}) =>
@@ -32,7 +38,8 @@ export const send = (method, path, query, { body, headers = {}, timeoutMs = TIME
     signal?.throwIfAborted();
     const request = new XMLHttpRequest();
     request.open(method, `api/${path}?${new URLSearchParams(query)}`);
-    const own = { "X-Star-Console": "1", "X-Star-Key": sessionStorage.getItem(STORED_KEY) ?? "" };
+    const key = sessionStorage.getItem(STORED_KEY);
+    const own = { "X-Star-Console": "1", "X-Star-Key": key ?? "" };
     for (const [name, value] of Object.entries({ ...headers, ...own })) request.setRequestHeader(name, value);
     // S3's documents arrive as attachments, and trusted types rule out DOMParser.
     request.overrideMimeType("application/xml; charset=utf-8");
@@ -41,6 +48,8 @@ export const send = (method, path, query, { body, headers = {}, timeoutMs = TIME
     const abort = () => request.abort();
     request.onloadend = () => {
       signal?.removeEventListener("abort", abort);
+      const isRefused = request.status === 401 && key !== null && key === sessionStorage.getItem(STORED_KEY);
+      if (isRefused) document.dispatchEvent(new CustomEvent("refused", { detail: request.responseText.trim() }));
       if (signal?.aborted) reject(signal.reason);
       else resolve(request);
     };

@@ -8,6 +8,7 @@ import { lifecycleForm } from "./lifecycle.js";
 import { notificationsForm } from "./notifications.js";
 import { folderLink } from "./places.js";
 import * as s3 from "./s3.js";
+import { unfinishedUploadsForm } from "./unfinished-uploads.js";
 import { usageOf } from "./usage.js";
 import { indented, parse } from "./xml-tree.js";
 
@@ -63,6 +64,14 @@ async function lockForm(bucket) {
   return { body: [fields, note(`${state} An admin key can override governance, but not compliance.`)], save, button: lock ? "Save" : "Enable" };
 }
 
+/** Returns the shortest number and unit that give exactly this many bytes. @type {(bytes: number | null) => {number: string, unit: string}} */
+function withUnit(bytes) {
+  if (!bytes) return { number: String(bytes ?? ""), unit: String(2 ** 30) };
+  const choices = Object.keys(UNITS).map((unit) => ({ number: String(Number((bytes / Number(unit)).toFixed(3))), unit }));
+  const exact = choices.filter(({ number, unit }) => Math.round(Number(number) * Number(unit)) === bytes);
+  return exact.sort((a, b) => a.number.length - b.number.length)[0];
+}
+
 /** @type {(bucket: string) => Promise<Form>} */
 async function quotaForm(bucket) {
   const found = await s3.readXml({ bucket }, "quota");
@@ -70,8 +79,9 @@ async function quotaForm(bucket) {
   const quota = { bytes: number("Quota > Bytes"), objects: number("Quota > Objects") };
   const hasQuota = quota.bytes !== null || quota.objects !== null;
   const usage = { bytes: number("Usage > Bytes") ?? 0, objects: number("Usage > Objects") ?? 0 };
-  const unit = select(UNITS, Object.keys(UNITS).findLast((size) => (quota.bytes || 2 ** 30) % Number(size) === 0));
-  const size = html("input", { type: "number", min: 0, step: "any", placeholder: "No limit", value: quota.bytes === null ? "" : quota.bytes / Number(unit.value) });
+  const limit = withUnit(quota.bytes);
+  const unit = select(UNITS, limit.unit);
+  const size = html("input", { type: "number", min: 0, step: "any", placeholder: "No limit", value: limit.number });
   const objects = html("input", { type: "number", min: 0, placeholder: "No limit", value: quota.objects ?? "" });
   const save = () => {
     const limits = [size.value && s3.xml("Bytes", Math.round(size.valueAsNumber * Number(unit.value))), objects.value && s3.xml("Objects", objects.valueAsNumber)];
@@ -109,8 +119,12 @@ export async function show(query) {
   const lifecycle = panel("Lifecycle", () => lifecycleForm(bucket, () => lifecycle.reload()));
   /** @type {ReturnType<typeof panel>} */
   const notifications = panel("Notifications", () => notificationsForm(bucket, () => notifications.reload()));
+  const usage = panel("Usage and quota", () => quotaForm(bucket));
+  /** @type {ReturnType<typeof panel>} */
+  const unfinished = panel("Unfinished uploads", () => unfinishedUploadsForm(bucket, () => Promise.all([unfinished.reload(), usage.reload()])));
   const data = [
-    panel("Usage and quota", () => quotaForm(bucket)),
+    usage,
+    unfinished,
     panel("Versioning", () => versioningForm(bucket)),
     panel("Object lock", () => lockForm(bucket)),
     panel("Tags", () => tagsForm({ bucket })),

@@ -1,7 +1,7 @@
 // The list of buckets, and the dialogs that create and delete one.
 
 import { call } from "./api.js";
-import { byId, clearPage, dialog, html, table, tag, update, userText } from "./dom.js";
+import { attempt, byId, clearPage, dialog, html, table, tag, update, userText } from "./dom.js";
 import { count, time } from "./format.js";
 import { checkbox, field, note } from "./forms.js";
 import { folderLink, settingsLink } from "./places.js";
@@ -64,7 +64,7 @@ function row(bucket) {
   const access = !allowed ? html("span", { class: "muted" }, "not shown") : allowed.length ? tag("public", "busy") : tag("private");
   return html(
     "tr",
-    {},
+    { "data-folder": `${name}/` },
     html("td", {}, html("a", { href: folderLink(`${name}/`) }, html("b", {}, name))),
     html("td", {}, html("div", { class: "row" }, access, !!allowed?.length && html("span", { class: "muted" }, userText(allowed.join("; "))))),
     html("td", {}, html("div", { class: "row" }, bucket.is_versioned && tag("versioned", "accent"), bucket.has_object_lock && tag("object lock", "second"))),
@@ -88,6 +88,8 @@ export async function show() {
   const heading = html("div", { class: "heading" }, html("h2", {}, "Buckets"), html("span", { class: "muted" }, verdict), button);
   const list = table(["Name", "Access", "Protection", "Usage", "Created.wide", ""], buckets.map(row));
   const empty = buckets.length === 0 && html("p", { class: "empty" }, "No buckets yet. S3 clients keep their objects in buckets.");
-  const remark = !empty && html("p", { class: "muted small footnote" }, "Usage includes old versions and unfinished uploads.");
+  const remark = !empty && html("p", { class: "muted small footnote" }, "Usage includes old versions and unfinished uploads. Drop files or folders on a bucket to upload them.");
   update(byId("buckets-page"), heading, html("div", { class: "card list" }, list, empty), remark);
 }
+
+document.addEventListener("uploaded", () => byId("buckets-page").hidden || attempt(show));

@@ -1,9 +1,21 @@
 // Builds elements. Strings always become text nodes, never markup.
 
+import { SignInNeeded } from "./api.js";
 import { printable } from "./format.js";
 
 /** @typedef {Node | string | null | false} Child */
 /** @typedef {Record<string, string | number | (() => unknown)>} Attributes */
+
+/** Returns a listener that ignores events while its action runs, such as the second half of a double click. @param {() => unknown} action */
+function oneAtATime(action) {
+  let isRunning = false;
+  return async () => {
+    if (isRunning) return;
+    isRunning = true;
+    await attempt(action);
+    isRunning = false;
+  };
+}
 
 /**
  * Sets attributes, and listeners for names such as `onclick`.
@@ -11,7 +23,7 @@ import { printable } from "./format.js";
  */
 const build = (element, attributes, children) => {
   for (const [name, value] of Object.entries(attributes)) {
-    if (typeof value === "function") element.addEventListener(name.slice(2), () => attempt(value));
+    if (typeof value === "function") element.addEventListener(name.slice(2), oneAtATime(value));
     else element.setAttribute(name, String(value));
   }
   element.append(...children.flatMap((child) => child || []));
@@ -73,13 +85,18 @@ export function clearPage(id) {
 /** @param {unknown} error */
 export const messageOf = (error) => withCode(error instanceof Error ? error.message : String(error));
 
+/** Shows an error above the page, unless the form for signing in already explains it. @param {unknown} error */
+function showError(error) {
+  if (!(error instanceof SignInNeeded) || byId("sign-in").hidden) update(byId("error"), ...messageOf(error));
+}
+
 /** Runs a user's action, and shows its error. @param {() => unknown} action */
 export async function attempt(action) {
   update(byId("error"));
   try {
     await action();
   } catch (error) {
-    update(byId("error"), ...messageOf(error));
+    showError(error);
   }
 }
 
@@ -103,6 +120,10 @@ export function dialog({ title, body, confirm, cancel = "Cancel", isDestructive 
       // A request that is in flight may still succeed.
       if (!button.disabled) resolve(false);
     };
+    // The double click that opened the dialog must not confirm it.
+    button.onclick = (event) => {
+      if (event.detail > 1) event.preventDefault();
+    };
     element.oninput = () => update(problem);
     element.onsubmit = async (event) => {
       event.preventDefault();
@@ -112,8 +133,12 @@ export function dialog({ title, body, confirm, cancel = "Cancel", isDestructive 
         resolve(true);
         element.close();
       } catch (error) {
-        update(element.open ? problem : byId("error"), ...messageOf(error));
-        if (!element.open) resolve(false);
+        if (error instanceof SignInNeeded) element.close();
+        if (element.open) update(problem, ...messageOf(error));
+        else {
+          showError(error);
+          resolve(false);
+        }
       }
       button.disabled = false;
     };

@@ -10,6 +10,9 @@ export const count = (value) => value.toLocaleString("en");
 export const objects = (value) => `${count(value)} ${value === 1 ? "object" : "objects"}`;
 
 /** @param {number} value */
+export const files = (value) => `${count(value)} ${value === 1 ? "file" : "files"}`;
+
+/** @param {number} value */
 export const rate = (value) => value.toLocaleString("en", { notation: "compact", maximumSignificantDigits: 3 });
 
 /** @param {number} value */

@@ -1,5 +1,6 @@
 // Fields, and cards that each load and save one setting.
 
+import { retryAfterOutage } from "./api.js";
 import { html, messageOf, update } from "./dom.js";
 import * as s3 from "./s3.js";
 
@@ -39,7 +40,10 @@ export function panel(title, load, afterSave = () => {}) {
   const reload = async (outcome = "") => {
     const problem = html("p", { class: "error", role: "alert" });
     /** @type {Form} */
-    const { body, save, button: label = "Save" } = await load().catch((error) => ({ body: [note("Not available: ", ...messageOf(error))] }));
+    const { body, save, button: label = "Save" } = await load().catch((error) => {
+      retryAfterOutage(error, () => element.checkVisibility() && reload());
+      return { body: [note("Not available: ", ...messageOf(error))] };
+    });
     const state = html("span", { class: "outcome" }, outcome);
     const button = html("button", {}, label);
     const children = [heading, ...body, problem, save && html("div", { class: "row buttons" }, state, button)];

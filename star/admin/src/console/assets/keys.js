@@ -1,6 +1,6 @@
 // The page of client keys.
 
-import { SignInNeeded, call } from "./api.js";
+import { call } from "./api.js";
 import { byId, clearPage, dialog, facts, html, save, table, tag, update, userText, withCode } from "./dom.js";
 import { time } from "./format.js";
 import { field, note, select } from "./forms.js";
@@ -27,9 +27,6 @@ const warning = (text) => html("p", { class: "warning", role: "status" }, text);
 /** @param {Key} key */
 const isSignedIn = (key) => key.secrets.some((secret) => secret.is_signed_in);
 
-/** Loads the list again. If a change has locked this tab out, the navigation shows the form for signing in. */
-const reload = () => show().catch((error) => (error instanceof SignInNeeded ? dispatchEvent(new Event("hashchange")) : Promise.reject(error)));
-
 /**
  * Shows the dialog of a change. If `send` returns a key file, that is saved and shown. It reloads the list even after a refusal, which may be a conflict.
  * @param {{title: string, body: Child[], confirm: string, isDestructive?: boolean, name?: () => string, send: () => Promise<any>}} options
@@ -46,7 +43,7 @@ async function change({ body, name, send, ...options }) {
   };
   await dialog({ ...options, body: [...body, progress], submit });
   if (file && name) await handOver(name(), file);
-  if (wasSent) await reload();
+  if (wasSent) await show();
 }
 
 /** Saves a key file, and shows its secret. @type {(name: string, file: {id: string, secret: string}) => Promise<unknown>} */

@@ -1,13 +1,15 @@
 // Navigation, signing in, and the theme.
 
-import { SignInNeeded, isSignedIn, signIn, signOut } from "./api.js";
+import { SignInNeeded, isSignedIn, retryAfterOutage, signIn, signOut } from "./api.js";
 import * as bucket from "./bucket-settings.js";
 import * as buckets from "./buckets.js";
-import { attempt, byId, inputById } from "./dom.js";
+import { attempt, byId, dialog, html, inputById, update } from "./dom.js";
+import "./drops.js";
 import * as keys from "./keys.js";
 import * as object from "./object.js";
 import * as objects from "./objects.js";
 import { poll, refresh } from "./overview.js";
+import * as uploads from "./uploads.js";
 import { cancelScans } from "./usage.js";
 
 const KEY_FILE_BYTES_MAX = 1 << 20;
@@ -22,24 +24,42 @@ function reveal(page) {
   byId("sign-out").hidden = !isSignedIn();
 }
 
+/** Numbers the navigations, so that the failure of an earlier one is ignored. */
+let navigation = 0;
+
 async function navigate() {
-  const { hash } = location;
-  const [name, query] = hash.slice(1).split("?");
+  const number = ++navigation;
+  const [name, query] = location.hash.slice(1).split("?");
   const page = Object.hasOwn(pages, name) ? name : "overview";
   // The page of one bucket or object belongs to the list's link.
   for (const link of document.querySelectorAll("nav a")) link.ariaCurrent = link.getAttribute("href")?.startsWith(`#${page}`) ? "page" : null;
   reveal(page);
+  update(byId("refusal"));
   cancelScans();
   try {
     await pages[page](new URLSearchParams(query));
   } catch (error) {
-    if (hash !== location.hash) return;
-    if (!(error instanceof SignInNeeded)) throw error;
-    const wasRefused = isSignedIn();
-    signOut();
-    reveal(null);
-    if (wasRefused) throw error;
+    if (number !== navigation) return;
+    if (error instanceof SignInNeeded) return reveal(null);
+    retryAfterOutage(error, () => number === navigation && attempt(navigate));
+    throw error;
   }
+}
+
+/** Removes the key, and all that the tab's next key must not see. */
+function forgetKey() {
+  navigation++;
+  signOut();
+  cancelScans();
+  for (const part of [buckets, bucket, objects, object, keys, uploads]) part.clear();
+}
+
+async function confirmSignOut() {
+  const body = [html("p", {}, "This cancels the upload. The files that have arrived stay.")];
+  // Discarding the parts of a large file still needs the key.
+  if (uploads.isUploading() && !(await dialog({ title: "Sign out during an upload?", body, confirm: "Sign out", submit: uploads.clear }))) return;
+  forgetKey();
+  await navigate();
 }
 
 async function signInWithFile() {
@@ -59,11 +79,12 @@ byId("sign-in").onsubmit = (event) => {
   inputById("key-secret").value = "";
   attempt(navigate);
 };
-byId("sign-out").onclick = () => {
-  signOut();
-  for (const page of [buckets, bucket, objects, object, keys]) page.clear();
-  attempt(navigate);
-};
+byId("sign-out").onclick = () => attempt(confirmSignOut);
+document.addEventListener("refused", (event) => {
+  update(byId("refusal"), `${/** @type {CustomEvent<string>} */ (event).detail}.`, uploads.isUploading() && " The upload failed, and some files are missing.");
+  forgetKey();
+  reveal(null);
+});
 byId("unencrypted").hidden = isSecureContext;
 // Each call sends the key's secret.
 for (const control of byId("sign-in").querySelectorAll("input, button")) control.toggleAttribute("disabled", !isSecureContext);

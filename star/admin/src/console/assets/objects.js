@@ -1,6 +1,6 @@
 // The object browser. It shows the parts of a key between slashes as folders.
 
-import { Unavailable, call } from "./api.js";
+import { call, retryAfterOutage } from "./api.js";
 import { attempt, byId, dialog, facts, html, inputById, save, tag, update, userText } from "./dom.js";
 import { breadcrumbs, removeFolder } from "./folders.js";
 import { bytes, count, time } from "./format.js";
@@ -15,6 +15,8 @@ import { upload } from "./uploads.js";
 
 const TYPING_MS = 200;
 
+/** The folder that the user has opened. The prefix field continues its path. */
+let opened = "";
 let prefix = "";
 /** Numbers the listings, so that a late response does not replace a newer one. */
 let listing = 0;
@@ -70,7 +72,7 @@ function row(place, { key, object }) {
   const marker = isFolderMarker({ key, object }) && tag("folder marker");
   return html(
     "tr",
-    {},
+    object ? {} : { "data-folder": key },
     html("td", {}, link || html("button", { class: "link", onclick: () => describe(key) }, name), " ", marker, " ", !!object?.isDeleted && tag("deleted")),
     html("td", { class: "number" }, present && bytes(present.size)),
     html("td", { class: "wide muted type" }, object ? userText(object.content_type ?? "") : "folder"),
@@ -100,7 +102,7 @@ function append(place, { entries, next }) {
       if (page && number === listing) append(place, page);
     });
   byId("no-objects").hidden = byId("entries").hasChildNodes();
-  update(byId("no-objects"), prefix === folderOf(prefix) ? "No objects yet. Drop files here to upload them." : "No key has this prefix.");
+  update(byId("no-objects"), prefix === folderOf(prefix) ? "No objects yet. Drop files or folders here to upload them." : "No key has this prefix.");
 }
 
 /** Shows the controls that only a bucket has. @param {Native | Bucket} place */
@@ -122,15 +124,17 @@ async function list() {
     const place = await placeOf(prefix);
     if (number !== listing) return;
     showControls(place);
-    const page = await place.list(prefix, showsDeleted());
-    if (number !== listing) return;
-    update(byId("entries"));
-    append(place, page);
+    const draw = (/** @type {Page} */ page) => {
+      if (number !== listing) return;
+      update(byId("entries"));
+      append(place, page);
+    };
+    // A key that may not list still needs the links to its folders.
+    await place.list(prefix, showsDeleted()).then(draw).finally(() => place instanceof Native && showFolders(number));
   } catch (error) {
     if (number !== listing) return;
     update(byId("no-objects"), "The objects could not be listed.");
-    const retry = () => number === listing && !byId("objects-page").hidden && refresh();
-    if (error instanceof Unavailable) document.addEventListener("served", retry, { once: true });
+    retryAfterOutage(error, () => number === listing && !byId("objects-page").hidden && refresh());
     throw error;
   }
 }
@@ -145,55 +149,68 @@ export function clear() {
   byId("more").hidden = true;
 }
 
-/** Links to the folders that exist without any object. */
-async function showFolders() {
+/** Outside buckets, says so, and links to the folders that exist without any object. @param {number} number The listing. */
+async function showFolders(number) {
   /** @type {{buckets: string[], writable: string[]}} */
   const { buckets, writable } = await call("GET", "folders");
+  if (number !== listing) return;
   /** @type {(label: string, prefixes: string[]) => import("./dom.js").Child[]} */
   const links = (label, prefixes) => [
     prefixes.length > 0 && label,
     ...prefixes.map((prefix) => html("a", { class: "tag accent", href: folderLink(prefix) }, userText(prefix || "everything"))),
   ];
-  const s3 = links("S3 clients see only the objects in a bucket:", buckets.map((name) => `${name}/`));
-  if (!prefix) update(byId("folders"), ...s3, ...links("Your key may write:", writable));
+  const outside = folderOf(prefix) ? "This folder is outside all buckets. " : "";
+  const s3 = links(`${outside}S3 clients see only the objects in a bucket:`, buckets.map((name) => `${name}/`));
+  update(byId("folders"), ...s3, ...links("Your key may write:", writable));
+}
+
+/** @param {string} path */
+function showPrefix(path) {
+  prefix = path;
+  update(byId("path"), ...breadcrumbs(prefix));
+  clear();
+  return list();
 }
 
 /** @param {URLSearchParams} query */
-export async function show(query) {
-  prefix = inputById("prefix").value = query.get("prefix") ?? "";
-  update(byId("path"), ...breadcrumbs(prefix));
-  clear();
-  // A key that may not list still needs the links to its folders.
-  await list().finally(() => prefix || showFolders());
+export function show(query) {
+  const path = query.get("prefix") ?? "";
+  opened = folderOf(path);
+  inputById("prefix").value = path.slice(opened.length);
+  return showPrefix(path);
 }
 
-/** Queues an upload into the current folder. @param {File} file */
-const uploadHere = (file) => upload(folderOf(inputById("prefix").value) + file.name, file, refresh);
+function showTypedPrefix() {
+  clearTimeout(typing);
+  const path = opened + inputById("prefix").value;
+  if (byId("objects-page").hidden || path === prefix) return;
+  history.replaceState(null, "", folderLink(path));
+  attempt(() => showPrefix(path));
+}
+
+/** Returns the folder that gets uploads: the open one, or the subfolder in the prefix field. */
+export const uploadFolder = () => opened + folderOf(inputById("prefix").value);
+
+/** Shows all of the folder that gets uploads, so that no search hides them, and returns it. */
+export function openUploadFolder() {
+  opened = uploadFolder();
+  inputById("prefix").value = "";
+  showTypedPrefix();
+  return opened;
+}
 
 byId("refresh").onclick = byId("show-deleted").onchange = refresh;
-byId("upload").onclick = () => byId("files").click();
-byId("files").onchange = () => {
-  [...(inputById("files").files ?? [])].forEach(uploadHere);
-  inputById("files").value = "";
-};
 byId("prefix").oninput = () => {
   clearTimeout(typing);
-  typing = setTimeout(() => {
-    if (byId("objects-page").hidden) return;
-    const prefix = inputById("prefix").value;
-    history.replaceState(null, "", folderLink(prefix));
-    attempt(() => show(new URLSearchParams({ prefix })));
-  }, TYPING_MS);
+  typing = setTimeout(showTypedPrefix, TYPING_MS);
 };
-document.ondragover = document.ondragleave = document.ondrop = (event) => {
-  const transfer = event.dataTransfer;
-  if (byId("objects-page").hidden || !transfer?.types.includes("Files")) return;
-  event.preventDefault();
-  document.body.classList.toggle("dragging", event.type === "dragover");
-  if (event.type !== "drop") return;
-  attempt(() => {
-    const hasFolder = [...transfer.items].some((item) => item.webkitGetAsEntry()?.isDirectory);
-    if (hasFolder) throw new Error("the console uploads only files. Copy a folder with `star cp -r`");
-    [...transfer.files].forEach(uploadHere);
-  });
-};
+for (const [button, input] of Object.entries({ upload: "files", "upload-folder": "folder-files" })) {
+  const picker = inputById(input);
+  byId(button).onclick = () => picker.click();
+  picker.onchange = () => {
+    const chosen = [...(picker.files ?? [])].map((file) => ({ path: file.webkitRelativePath || file.name, file }));
+    picker.value = "";
+    upload(openUploadFolder(), async () => chosen);
+  };
+}
+document.addEventListener("uploaded", () => byId("objects-page").hidden || refresh());

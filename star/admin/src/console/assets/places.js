@@ -11,7 +11,7 @@ import * as s3 from "./s3.js";
 /** A larger file is uploaded in parts. */
 const PART_BYTES_MIN = 64 << 20;
 const PARTS_MAX = 10_000;
-const PAGE_ENTRIES = "200";
+const PAGE_ENTRIES = 200;
 const PERMANENT = "This cannot be undone.";
 
 /**
@@ -64,14 +64,21 @@ export class Bucket {
 
   /** @type {(prefix: string, withDeleted?: boolean, next?: Record<string, string>) => Promise<Page>} */
   list = async (prefix, withDeleted, next) => {
-    const first = { prefix: this.target(prefix).key, delimiter: "/", "max-keys": PAGE_ENTRIES, ...(withDeleted && { versions: "" }) };
-    const page = await s3.listPage(this.name, next ?? first);
-    const folders = page.folders.map((key) => ({ key: `${this.name}/${key}`, object: null }));
-    const objects = page.rows.filter((row) => row.isLatest).map(({ key, etag, size, modifiedMs, isMarker }) => ({
-      key: `${this.name}/${key}`,
-      object: { version: etag, size, modified_ms: modifiedMs, isDeleted: isMarker },
-    }));
-    const after = page.next;
+    /** @type {Record<string, string> | null} */
+    let query = next ?? { prefix: this.target(prefix).key, delimiter: "/", "max-keys": String(PAGE_ENTRIES), ...(withDeleted && { versions: "" }) };
+    /** @type {Entry[][]} */
+    const [folders, objects] = [[], []];
+    // Old versions can fill S3's pages, so each request skips those of the last key.
+    while (query && folders.length + objects.length < PAGE_ENTRIES) {
+      const page = await s3.listPage(this.name, query);
+      for (const key of page.folders) folders.push({ key: `${this.name}/${key}`, object: null });
+      for (const { key, etag, size, modifiedMs, isMarker, isLatest } of page.rows) {
+        if (isLatest) objects.push({ key: `${this.name}/${key}`, object: { version: etag, size, modified_ms: modifiedMs, isDeleted: isMarker } });
+      }
+      query = page.next;
+      delete query?.["version-id-marker"];
+    }
+    const after = query;
     return { entries: [...folders, ...objects], next: after && (() => this.list(prefix, withDeleted, after)) };
   };
 

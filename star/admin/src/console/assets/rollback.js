@@ -4,6 +4,7 @@ import { call } from "./api.js";
 import { dialog, facts, html, tag, update, userText } from "./dom.js";
 import { count, exactTime } from "./format.js";
 import { field, note } from "./forms.js";
+import { reportWrite } from "./s3.js";
 
 /** @typedef {"RESTORED" | "DELETED" | "LOST" | "UNKNOWN" | "FAILED"} Status */
 /** @typedef {{status: Status, key: string, reason?: string}} Outcome */
@@ -121,6 +122,7 @@ export async function rollBack(bucket, prefix, refresh, undoMs) {
         throw new Error(`${error.message}. To undo it, roll back to ${bothZones(done.beganMs)}`);
       } finally {
         update(progress);
+        reportWrite(bucket);
         await refresh();
       }
     },

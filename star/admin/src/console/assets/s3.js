@@ -38,15 +38,13 @@ function checked(response) {
   throw Object.assign(failure(status, message), { cause });
 }
 
-/** Each is called after a request that may have changed a bucket's objects. @type {((bucket: string) => void)[]} */
-export const objectWriteListeners = [];
+/** Sends the document the event `written`, after a request that may have changed a bucket's objects. @param {string} bucket */
+export const reportWrite = (bucket) => document.dispatchEvent(new CustomEvent("written", { detail: bucket }));
 
 /** @type {(method: string, target: Target, query?: Record<string, string>, options?: Options) => Promise<XMLHttpRequest>} */
-export async function request(method, target, query, options) {
-  const response = await send(method, "s3", parameters(target, query), options);
-  const writesObjects = method === "POST" || (method !== "GET" && target.key !== undefined);
-  if (writesObjects) for (const listener of objectWriteListeners) listener(target.bucket);
-  return checked(response);
+export async function request(method, target, query = {}, options) {
+  const changesSetting = method !== "POST" && target.key === undefined && Object.keys(query).length > 0;
+  return checked(await send(method, "s3", parameters(target, query), options).finally(() => method === "GET" || changesSetting || reportWrite(target.bucket)));
 }
 
 /** Returns an object's headers, with names in lower case. @type {(target: Target, options?: Options) => Promise<Record<string, string>>} */

@@ -3,14 +3,13 @@
 import { Forbidden, STORED_USAGE, call, failure } from "./api.js";
 import { html, messageOf, update } from "./dom.js";
 import { age, bytes, count, objects } from "./format.js";
-import { objectWriteListeners } from "./s3.js";
 import { parse, text } from "./xml-tree.js";
 
 /**
  * @typedef {{bytes: number, objects: number}} Usage
  * @typedef {{bytes: number | null, objects: number | null}} Quota
  * @typedef {Usage & {measuredMs: number, dueMs: number}} Measurement
- * @typedef {{name: string, quota: Quota | null, usage: Usage | null}} Bucket
+ * @typedef {{name: string, created_ms?: number, quota: Quota | null, usage: Usage | null}} Bucket
  */
 
 const SCANS_MAX = 2;
@@ -27,8 +26,14 @@ let visit = new AbortController();
 /** @type {() => Map<string, Measurement>} */
 const stored = () => new Map(JSON.parse(sessionStorage.getItem(STORED_USAGE) ?? "[]"));
 
-/** @type {(bucket: string, measurement: Measurement) => void} */
-const store = (bucket, measurement) => sessionStorage.setItem(STORED_USAGE, JSON.stringify([...stored().set(bucket, measurement)]));
+/** @param {Map<string, Measurement>} measurements */
+const store = (measurements) => sessionStorage.setItem(STORED_USAGE, JSON.stringify([...measurements]));
+
+/** @param {string} bucket */
+function forget(bucket) {
+  const measurements = stored();
+  if (measurements.delete(bucket)) store(measurements);
+}
 
 /** Cancels the running and the queued scans. The next call aborts the returned signal. */
 export function cancelScans() {
@@ -76,12 +81,14 @@ const ageOf = (unixMs) => html("time", { datetime: new Date(unixMs).toISOString(
  * Shows a bucket's usage. With `measuresIfDue`, it queues a scan unless a recent result is known.
  * @type {(bucket: Bucket, measuresIfDue?: boolean) => HTMLElement}
  */
-export function usageOf({ name, quota, usage }, measuresIfDue = false) {
+export function usageOf({ name, created_ms = 0, quota, usage }, measuresIfDue = false) {
   const element = html("div", { class: "usage" });
   if (usage) {
     update(element, ...amounts(usage, quota));
     return element;
   }
+  // Another client may have deleted the bucket, and created it again.
+  if ((stored().get(name)?.measuredMs ?? Infinity) < created_ms) forget(name);
   let known = stored().get(name) ?? null;
   /** @param {...import("./dom.js").Child} state */
   const show = (...state) => update(element, ...(known ? amounts(known, null) : []), html("p", { class: known ? "muted small" : "muted" }, ...state));
@@ -90,7 +97,7 @@ export function usageOf({ name, quota, usage }, measuresIfDue = false) {
     show("Measuring…");
     try {
       known = await scan(name, signal);
-      store(name, known);
+      store(stored().set(name, known));
       showAge();
     } catch (error) {
       if (error instanceof Forbidden) update(element, html("span", { class: "muted", title: "Your key may not see this bucket's usage" }, "–"));
@@ -109,11 +116,7 @@ export function usageOf({ name, quota, usage }, measuresIfDue = false) {
   return element;
 }
 
-// After an upload or a delete, the user expects the list to show it.
-objectWriteListeners.push((bucket) => {
-  const known = stored().get(bucket);
-  if (known?.dueMs) store(bucket, { ...known, dueMs: 0 });
-});
+document.addEventListener("written", (event) => forget(/** @type {CustomEvent<string>} */ (event).detail));
 
 setInterval(() => {
   for (const element of document.querySelectorAll(".usage time")) update(element, age(Date.parse(element.getAttribute("datetime") ?? "")));
