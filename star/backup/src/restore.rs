@@ -257,6 +257,8 @@ pub struct Totals {
     pub restored: u64,
     /// Those that the cluster had already.
     pub unchanged: u64,
+    /// The keys that got a delete marker, because the backup has one.
+    pub markers: u64,
     /// The buckets whose settings were written.
     pub buckets: u64,
     /// The added entries of versions, and the written contents. Most versions have both.
@@ -305,7 +307,7 @@ impl Totals {
                 Role::Versions => self.entries += 1,
                 _ => {}
             },
-            Status::MadeCurrent { is_deleted: true } => self.restored += 1,
+            Status::MadeCurrent { is_deleted: true } => self.markers += 1,
             Status::MadeCurrent { is_deleted: false } => self.count_returned(1),
             Status::NotCurrent { is_deleted_in_backup, .. } => {
                 self.not_current += 1;

@@ -38,14 +38,35 @@ pub async fn put(
         "an object cannot have a lifetime in a bucket with versioning, object lock, a quota or lifecycle rules. \
          Use a lifecycle rule instead"
     );
-    let etag = random_id() + "-1";
     let mut object = Object::default();
     object.info.encoding = options.encoding;
     object.info.attributes = options.attributes;
     if let Some(time_ms) = options.modified_ms.filter(|time_ms| *time_ms > 0) {
         object.info.attributes.metadata.insert(FILE_TIME.to_owned(), format_file_time(time_ms));
     }
-    object.meta.etag.clone_from(&etag);
+    object.meta.etag = random_id() + "-1";
+    put_object(client, key, staged, object, condition).await
+}
+
+/// Like [`put`], for a copy of the object that `info` describes. It keeps the attributes, the entity tag and the tags.
+pub async fn put_copy(
+    client: &StarClient,
+    key: &str,
+    staged: Arc<Staged>,
+    info: ObjectInfo,
+    condition: Condition,
+) -> Result<CasOutcome, S3Error> {
+    put_object(client, key, staged, Object::new(key, info), condition).await
+}
+
+async fn put_object(
+    client: &StarClient,
+    key: &str,
+    staged: Arc<Staged>,
+    mut object: Object,
+    condition: Condition,
+) -> Result<CasOutcome, S3Error> {
+    let etag = object.meta.etag.clone();
     object.check_size()?;
     let write = async move |store: &Store, _: &Bucket, name: &Name| {
         let name = Name::new(name.bucket(), name.key())?;

@@ -362,6 +362,11 @@ impl Merger {
         }
     }
 
+    /// Returns whether a key is in a bucket with versions.
+    pub async fn has_versioning(&self, key: &str) -> Result<bool, S3Error> {
+        Ok(self.in_versioned_bucket(key).await?.is_some())
+    }
+
     /// Decides how to restore a key with the role [`Role::Object`].
     pub async fn plan_object(&self, key: &str, info: &ObjectInfo) -> Result<Plan, S3Error> {
         let found = self.in_versioned_bucket(key).await.inspect_err(|_| self.skip_object(key))?;

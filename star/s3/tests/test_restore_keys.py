@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import subprocess
 from collections.abc import Iterator
 from datetime import datetime, timedelta, timezone
@@ -15,7 +16,7 @@ from buckets import Bucket
 from checks import KIB, MIB, data
 from gateway import STAR, Gateway, single
 from restoring import attempt, bodies, contents
-from times import TIMEOUT
+from times import TIMEOUT, wait_until
 
 pytestmark = pytest.mark.extended
 
@@ -112,8 +113,30 @@ def test_a_bucket_of_an_earlier_time_returns_under_another_name(site: Site) -> N
 
     target = Bucket.create(site.gateway.client(), "target").set_versioning()
     target.put("dir/report", b"other")
-    site.gateway.star("restore", "--key", "plain/report", "--as", "target/dir/", "--revert")
-    assert target.keys() == ["dir/report"] and bodies(target, "dir/report")[:2] == [b"first", b"other"]
+    before = datetime.now(timezone.utc).isoformat()
+    site.fails("--revert", "restore", "--key", "plain/report", "--as", "target/dir/")
+    for _ in range(2):
+        site.gateway.star("restore", "--key", "s3://plain/report", "--as", "s3://target/dir/", "--revert")
+    assert target.keys() == ["dir/report"] and bodies(target, "dir/report") == [b"first", b"other"]
+    site.gateway.star("restore", "--run", "1", "--prefix", "kept/old/", "--as", "target/new/")
+    site.gateway.star("restore", "--key", "kept/large", "--as", "target/")
+    assert (target.read("new/a"), target.read("large"), target.tags("large")) == (b"first", LARGE, {"t": "1"})
+    assert target.head("large")["ETag"] == copy.head("large")["ETag"]
+    site.gateway.star("s3", "rollback", "target", "--to", before)
+    assert target.keys() == ["dir/report"] and target.read("dir/report") == b"other"
+
+
+def test_a_revert_names_the_keys_that_it_deletes(site: Site) -> None:
+    site.bucket("kept").put("old/a", b"new work")
+    first, last = site.lines("restore", "--run", "2", "--prefix", "kept/old/", "--revert")
+    assert (first["status"], first["key"], last["marked_deleted"]) == ("MARKED_DELETED", "kept/old/a", 1)
+
+
+def test_the_listed_end_of_a_run_selects_it(site: Site) -> None:
+    row = site.gateway.star("repo", "list").splitlines()[-1]
+    ended = re.findall(r"\d{4}-\d\d-\d\dT[\d:]+Z", row)[1]
+    wait_until(lambda: attempt(site.gateway, "repo", "objects", "--at", ended).returncode == 0)
+    assert f"using run {site.runs[1]['run']} of {ended}" in attempt(site.gateway, "repo", "objects", "--at", ended).stderr
 
 
 @pytest.mark.usefixtures("site")

@@ -84,6 +84,8 @@ pub enum BackupEvent<'a> {
     Progress(Totals),
     /// The cluster has begun to fail with this error, and the run waits for it.
     Waiting(&'a ClientError),
+    /// The run has found this many packs of earlier runs to be damaged.
+    Damage(u64),
     /// The run lacks something, and records that.
     Flaw(&'a Flaw),
 }
@@ -222,14 +224,19 @@ fn check_changed_packs(
     packs: &Packs,
     session: &mut Session<'_>,
 ) -> Result<()> {
+    let mut damaged = 0;
     for (pack, tag, stamp) in &parent.packs {
         let changed = inventory.files_of(*pack).iter().find(|file| file.name.tag == *tag && file.stamp != *stamp);
         if let Some(name) = changed.map(|file| file.name).filter(|_| inventory.is_intact(*pack)) {
             if unless_removed(packs.scan(name, |_, _| {}))? == Some(false) {
                 inventory.report(repository, [*pack])?;
+                damaged += 1;
             }
             session.tick()?;
         }
+    }
+    if damaged > 0 {
+        session.report(BackupEvent::Damage(damaged));
     }
     Ok(())
 }

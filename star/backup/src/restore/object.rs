@@ -1,9 +1,11 @@
 //! Restores one object: compares it with the cluster's, and writes it by compare-and-set.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use star_client::{
-    Attributes, CasOutcome, ClientError, Condition, ErrorCode, Expiry, ObjectInfo, ObjectReader, StarClient, Version,
-    WriteOptions,
+    Attributes, CasOutcome, ClientError, Condition, ErrorCode, Expiry, ObjectInfo, ObjectReader, ObjectWriter,
+    StarClient, Version, WriteOptions,
 };
 use star_core::{
     Key, RequestId,
@@ -13,6 +15,7 @@ use star_core::{
 };
 use star_s3::{
     S3Error,
+    direct::put_copy,
     restore::{Merger, NoncurrentVersion, Plan, relocate, remove_write_details, stored_etag},
 };
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
@@ -63,11 +66,26 @@ pub(super) struct Wanted {
     /// The version to add once this object, its content, is written.
     pub(super) noncurrent: Option<Box<NoncurrentVersion>>,
     pub(super) original: Original,
+    /// Whether it is a copy in a versioned bucket. That is written like an upload, so that a rollback knows when the key changed.
+    is_new_version: bool,
 }
 
 impl Wanted {
     pub(super) fn new(key: String, info: ObjectInfo, rule: Rule) -> Self {
-        Self { key, info, rule, noncurrent: None, original: Original::Unknown }
+        Self { key, info, rule, noncurrent: None, original: Original::Unknown, is_new_version: false }
+    }
+
+    /// Returns whether an object equals this one if their bytes do.
+    pub(super) fn is_described_by(&self, info: &ObjectInfo) -> bool {
+        let without_entry = |info: &ObjectInfo| {
+            let mut info = info.clone();
+            info.attributes.metadata.remove(Attributes::S3_ENTRY);
+            info
+        };
+        if self.is_new_version {
+            return is_same_description(&without_entry(info), &without_entry(&self.info));
+        }
+        is_same_description(info, &self.info)
     }
 
     /// Adds the key to an error.
@@ -91,7 +109,7 @@ pub(super) enum Found {
 }
 
 /// Returns whether two objects are equal if their bytes are. Versions and modification times only tell when they were written.
-pub(super) fn is_same_description(one: &ObjectInfo, other: &ObjectInfo) -> bool {
+fn is_same_description(one: &ObjectInfo, other: &ObjectInfo) -> bool {
     let without_details = |info: &ObjectInfo| {
         let mut attributes = info.attributes.clone();
         remove_write_details(&mut attributes);
@@ -123,6 +141,8 @@ pub(super) struct Target {
     /// `None` if S3 records are written like objects.
     pub(super) merger: Option<Merger>,
     pub(super) is_dry_run: bool,
+    /// Whether the objects get other keys than they had.
+    pub(super) makes_copies: bool,
     /// The generation of the new versions.
     pub(super) generation: u32,
     /// The time that the cluster had reached at the start. The servers delete what expires later.
@@ -148,7 +168,7 @@ impl Target {
     pub(super) async fn plan(&self, wanted: &mut Wanted) -> Result<Option<Status>, Error> {
         self.relocate(wanted).await?;
         let status = self.plan_version(wanted).await?;
-        if let Some(merger) = &self.merger {
+        if let Some(merger) = self.merger.as_ref().filter(|_| !wanted.is_new_version) {
             merger.set_restore_time(&wanted.key, &mut wanted.info, self.began_ms).await;
         }
         Ok(status)
@@ -157,6 +177,14 @@ impl Target {
     /// Adapts an object to the versions of its key.
     async fn plan_version(&self, wanted: &mut Wanted) -> Result<Option<Status>, Error> {
         let Some(merger) = self.merger_of(wanted) else { return Ok(None) };
+        if self.makes_copies {
+            match merger.has_versioning(&wanted.key).await {
+                Ok(true) => (wanted.is_new_version, wanted.info.expires_ms) = (true, None),
+                Ok(false) => {}
+                Err(error) => return self.not_merged(&wanted.key, error).await.map(Some),
+            }
+            return Ok(None);
+        }
         match merger.plan_object(&wanted.key, &wanted.info).await {
             Ok(Plan::Ordinary) => {}
             Ok(Plan::Overwrite) => wanted.rule = Rule::Overwrite,
@@ -215,7 +243,7 @@ impl Target {
             (Found::Nothing, _) => Step::Write(Version(0)),
             (_, Rule::FillContent) | (Found::SameBytes(_) | Found::Equal(_), Rule::Immutable) => unchanged,
             (Found::SameBytes(_), _) => Step::Compare,
-            (Found::Equal(has), _) if has >= info.version => unchanged,
+            (Found::Equal(has), _) if has >= info.version || wanted.is_new_version => unchanged,
             (Found::Equal(has), _) => Step::Write(has),
             (Found::Different(has), Rule::Overwrite) => Step::Replace(has),
             (Found::Different(has), _) => conflict(has, false),
@@ -251,6 +279,14 @@ impl Target {
             };
             if self.is_dry_run {
                 return Ok(Some(status));
+            }
+            if wanted.is_new_version {
+                match Box::pin(self.add_version(wanted, value, expected)).await? {
+                    Ok(CasOutcome::Written(_)) => return Ok(Some(status)),
+                    Ok(CasOutcome::Conflict(_)) => found = Box::pin(self.compare(wanted, value)).await?,
+                    Err(error) => return Box::pin(self.not_merged(&wanted.key, error)).await.map(Some),
+                }
+                continue;
             }
             if let (Status::Replaced, Some(merger)) = (&status, self.merger_of(wanted))
                 && let Err(error) = Box::pin(merger.before_overwrite(&wanted.key)).await
@@ -307,7 +343,28 @@ impl Target {
         Box::pin(self.upload(wanted, value, condition)).await
     }
 
+    /// The inner error is a refusal by the bucket's rules.
+    async fn add_version(
+        &self,
+        wanted: &Wanted,
+        value: &impl Value,
+        expected: Version,
+    ) -> Result<Result<CasOutcome, S3Error>, Error> {
+        let staged = Arc::new(self.send(wanted, value).await?.stage().await?);
+        let condition = Condition::IfVersion(expected);
+        let outcome = put_copy(&self.client, &wanted.key, Arc::clone(&staged), wanted.info.clone(), condition).await;
+        if let Some(staged) = Arc::into_inner(staged) {
+            staged.release().await;
+        }
+        Ok(outcome)
+    }
+
     async fn upload(&self, wanted: &Wanted, value: &impl Value, condition: Condition) -> Result<CasOutcome, Error> {
+        Ok(self.send(wanted, value).await?.commit(condition).await?)
+    }
+
+    /// Returns a writer that has all bytes of an object.
+    async fn send(&self, wanted: &Wanted, value: &impl Value) -> Result<ObjectWriter, Error> {
         let Wanted { key, info, .. } = wanted;
         let mut writer = self.client.writer(key, write_options(info));
         let mut offset = 0;
@@ -316,7 +373,7 @@ impl Target {
             writer.append(&piece).await?;
             offset += piece.len() as u64;
         }
-        Ok(writer.commit(condition).await?)
+        Ok(writer)
     }
 
     /// Compares a key's object with the backup's, as streams.
@@ -333,7 +390,7 @@ impl Target {
                 // The read may succeed without a hold.
                 let _ = reader.hold().await;
             }
-            let may_be_equal = wanted.rule != Rule::Covered && is_same_description(reader.info(), &wanted.info);
+            let may_be_equal = wanted.rule != Rule::Covered && wanted.is_described_by(reader.info());
             let finds_damage = !matches!(wanted.rule, Rule::Add | Rule::Overwrite);
             match compare_bytes(reader, may_be_equal.then_some(value), finds_damage).await? {
                 Some(found) => return Ok(found),

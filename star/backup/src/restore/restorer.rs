@@ -63,6 +63,7 @@ impl<'a> Restorer<'a> {
             client: client.clone(),
             merger: merges.then(|| Merger::new(client, merge_options)),
             is_dry_run: options.dry_run,
+            makes_copies: options.new_name.is_some(),
             generation,
             began_ms: client.time().await?.reached_ms,
             stars: state.stars.len().max(1) as u16,

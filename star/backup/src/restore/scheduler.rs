@@ -11,7 +11,7 @@ use tokio::task::JoinSet;
 
 use super::{
     Outcome, Value, fetch_all,
-    object::{Found, Target, Wanted, is_same_description},
+    object::{Found, Target, Wanted},
     sharing::{Earlier, Original, Started},
 };
 use crate::{
@@ -222,7 +222,7 @@ impl Scheduler {
                 has_listed = true;
             }
             if let Some(info) = self.descriptions.get(&wanted.key, version) {
-                let is_equal = is_same_description(info, &wanted.info);
+                let is_equal = wanted.is_described_by(info);
                 *found = if is_equal { Found::Equal(version) } else { Found::Different(version) };
             }
         }

@@ -1,6 +1,7 @@
 //! `star backup`: copies the objects of a running cluster to one file. `repo/backup.rs` has the form with `--repo`.
 
 use std::{
+    convert::Infallible,
     fs::File,
     io::{self, Write},
     path::{Path, PathBuf},
@@ -36,7 +37,7 @@ Examples:
   star backup - | gzip > objects.bak.gz      `-` is stdout
   star restore objects.bak                   restore them
   star backup --repo /mnt/backups            add a run to a repository of `star repo init`
-The cluster keeps serving, so a backup is not a point-in-time snapshot: each object is copied at some moment of the run.
+A run in a repository is a snapshot of one instant. A file is not: each object is copied at some moment of the backup.
 Objects keep their content type, metadata, modification time and expiry time. Only you can read the file.
 A complete backup has every key that existed throughout the run. It replaces the file once it is synced to disk.
 Exit code 1: the backup failed, or is incomplete. An incomplete one has all intact objects, and lists the others.
@@ -78,7 +79,7 @@ impl BackupArgs {
 #[derive(Debug, Args)]
 pub(super) struct SelectionArgs {
     /// Only keys with this prefix, with their S3 versions. A part of a bucket is restored without changing its settings
-    #[arg(long, value_name = "TEXT", default_value = "")]
+    #[arg(long, value_name = "TEXT", default_value = "", value_parser = |text: &str| Ok::<_, Infallible>(without_scheme(text)))]
     prefix: String,
     /// Only this S3 bucket, like --prefix NAME/
     #[arg(long, value_name = "NAME", conflicts_with = "prefix", value_parser = bucket_name)]
@@ -89,6 +90,11 @@ impl SelectionArgs {
     pub(super) fn prefix(&self) -> String {
         self.bucket.as_ref().map_or_else(|| self.prefix.clone(), |bucket| format!("{bucket}/"))
     }
+}
+
+/// Returns the key that a name such as `s3://photos/cat.jpg` or `star://photos/cat.jpg` stands for.
+pub(super) fn without_scheme(name: &str) -> String {
+    name.strip_prefix("s3://").or_else(|| name.strip_prefix("star://")).unwrap_or(name).to_owned()
 }
 
 fn bucket_name(name: &str) -> Result<String, star_s3::S3Error> {

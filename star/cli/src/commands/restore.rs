@@ -13,7 +13,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use clap::{Args, builder::NonEmptyStringValueParser};
+use clap::Args;
 use futures_util::future::Either;
 use indicatif::ProgressBar;
 use serde_json::json;
@@ -31,7 +31,7 @@ use star_s3::restore::{Role, classify, is_part_of_bucket, is_selected};
 
 use self::{journal::JournalSource, report::Finished};
 use super::{
-    backup::SelectionArgs,
+    backup::{SelectionArgs, without_scheme},
     repo::{
         choice::{RunArgs, nothing_selected},
         place::{PlaceArgs, refuse_as_file},
@@ -86,12 +86,12 @@ pub(crate) struct RestoreArgs {
     #[command(flatten)]
     selection: SelectionArgs,
     /// Only this key, with its S3 versions. Without --run or --at, it comes from the latest run that has it
-    #[arg(long, conflicts_with_all = ["prefix", "bucket"], value_parser = NonEmptyStringValueParser::new())]
+    #[arg(long, conflicts_with_all = ["prefix", "bucket"], value_parser = key_or_prefix)]
     key: Option<String>,
     /// Restore the current objects under this name, in place of the key, prefix or bucket
-    #[arg(long = "as", value_name = "NAME", conflicts_with_all = ["damaged", "all_settings"], value_parser = NonEmptyStringValueParser::new())]
+    #[arg(long = "as", value_name = "NAME", conflicts_with_all = ["damaged", "all_settings"], value_parser = key_or_prefix)]
     new_name: Option<String>,
-    /// Make the keys as they are in the backup, with or without versioning. Later keys and the settings of buckets stay
+    /// Make the keys as they are in the backup, also deleted if it has a delete marker. Keys that it lacks, and settings, stay
     #[arg(long, conflicts_with = "damaged")]
     revert: bool,
     /// Restore the settings of existing buckets, also those that widen access, lift a limit or expire objects
@@ -128,6 +128,10 @@ pub(crate) struct RestoreArgs {
     /// With --site, restore the client keys although a later run is unreadable, and may have revoked some
     #[arg(long, requires = "site", help_heading = "Repository options")]
     allow_revoked: bool,
+}
+
+fn key_or_prefix(text: &str) -> Result<String, &'static str> {
+    Some(without_scheme(text)).filter(|name| !name.is_empty()).ok_or("it must not be empty")
 }
 
 impl RestoreArgs {
@@ -450,9 +454,10 @@ fn restore_repository(global: &GlobalArgs, args: &RestoreArgs, mut options: Opti
     if !options.dry_run && args.into.is_none() {
         recorded::update(global, &repository, &[id])?;
     }
-    let error = CliError::new(format!("run {id} is incomplete: only its intact objects can be restored"));
+    let error = CliError::new(format!("run {id} is incomplete or damaged: only its intact objects can be restored"));
     let hint = "if the storage had an outage, run `star repo verify`, and then this restore again. Otherwise restore another --run \
-                without --revert: that adds the keys that are still missing";
+                without --revert: that adds the keys that are still missing. If the cluster still has them, a new backup repairs the \
+                repository";
     Ok(error.hint(hint).report(false))
 }
 

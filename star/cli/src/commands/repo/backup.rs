@@ -194,6 +194,10 @@ impl Events {
             BackupEvent::Resumes(run) => self.progress.note(&format!("resuming the interrupted run {run}")),
             BackupEvent::Progress(totals) => self.progress.update(|| format!("so far {}", describe(totals))),
             BackupEvent::Waiting(error) => self.progress.note(&waiting_message(self.stall_max, error)),
+            BackupEvent::Damage(packs) => self.progress.note(&format!(
+                "warning: {} in the repository. This run stores their objects again; `star repo verify` names what earlier runs lack",
+                counted(packs, "damaged file")
+            )),
             BackupEvent::Flaw(flaw) => {
                 self.progress.bar.suspend(|| print_flaw(flaw));
                 self.flaws.add(flaw);

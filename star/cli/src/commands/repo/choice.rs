@@ -2,16 +2,13 @@
 
 use clap::Args;
 use star_backup::{
-    repository::{
-        Repository, RunId, RunState, Search, Sighting,
-        format::{Header, RunRecord},
-    },
+    repository::{Repository, RunId, RunState, Search, Sighting, format::RunRecord},
     restore::Options,
 };
 use star_core::Clock;
 use star_s3::restore::is_part_of_bucket;
 
-use super::{site, state_name};
+use super::{list::ended, site, state_name};
 use crate::{commands::s3::rollback::past_time, error::CliError, output};
 
 /// An error names at most so many runs.
@@ -46,9 +43,8 @@ impl RunArgs {
     /// Prints which run is used.
     pub(crate) fn announce(&self, repository: &Repository, (id, record): &Chosen) -> Result<(), CliError> {
         let state = repository.state_of(*id)?;
-        let Header { started_ms, cluster, .. } = &record.header;
-        let started = output::time(*started_ms);
-        output::note(format!("using run {id} of {started}, from cluster {cluster}: {}", state_name(state)));
+        let cluster = &record.header.cluster;
+        output::note(format!("using run {id} of {}, from cluster {cluster}: {}", ended(record), state_name(state)));
         if state != RunState::Complete {
             output::note(format!("warning: run {id} may lack objects. `star repo list` shows the runs for --run"));
         }
@@ -133,11 +129,12 @@ pub(crate) fn nothing_selected(search: &mut Search<'_>, run: RunId, options: &Op
     };
     others.sort_by_key(|other| *other > run);
     let relation = if options.is_one_key { "is" } else { "starts with" };
-    let text = format!("no intact key in run {run} {relation} {:?}, so nothing was restored", options.prefix);
+    let text = format!("no saved key in run {run} {relation} {:?}, so nothing was restored", options.prefix);
     let Some(best) = others.first() else {
-        return CliError::new(text).hint(
-            "no other run has one either. `star repo objects` lists the keys. With --run, the old versions of deleted keys are restored too",
-        );
+        let folder = if options.is_one_key { " For a folder, use --prefix." } else { "" };
+        return CliError::new(text).hint(format!(
+            "no other run has one either. `star repo objects` lists the keys.{folder} If a run has only old versions of it, add --run"
+        ));
     };
     let names: Vec<_> = others.iter().take(NAMED_RUNS_MAX).map(RunId::to_string).collect();
     let more = if others.len() > NAMED_RUNS_MAX { ", and more" } else { "" };

@@ -3,7 +3,10 @@
 use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
-use star_backup::repository::{Repository, Run, format::Totals};
+use star_backup::repository::{
+    Repository, Run,
+    format::{RunRecord, Totals},
+};
 
 use super::{site, state_name};
 use crate::{
@@ -34,9 +37,9 @@ pub(super) fn run(global: &GlobalArgs, repository: &Repository) -> CliResult {
         output::note(format!("{} has no runs yet. `star backup --repo PLACE` adds one", repository.location()));
         return Ok(Exit::Done);
     }
-    let headings = ["run", "started", "state", "selection", "objects", "size", "added", "cluster"];
+    let headings = ["run", "started", "ended", "state", "selection", "objects", "size", "added", "cluster"];
     let columns = headings.len() - usize::from(!has_several_clusters(&runs));
-    let mut table = output::table(&headings[..columns], &[4, 5, 6]);
+    let mut table = output::table(&headings[..columns], &[5, 6, 7]);
     for run in &runs {
         table.add_row(row(run).into_iter().take(columns));
     }
@@ -60,7 +63,12 @@ pub(super) fn note_earlier_clusters(runs: &[Run]) {
     }
 }
 
-fn row(run: &Run) -> [String; 8] {
+/// Returns the end of a run, rounded up to the second, so that `--at` with this time selects the run.
+pub(super) fn ended(record: &RunRecord) -> String {
+    output::time(record.ended_ms.next_multiple_of(1000))
+}
+
+fn row(run: &Run) -> [String; 9] {
     let header = run.header.as_ref();
     let totals = run.record.as_ref().map(|record| record.totals);
     let selection = header.map(|header| {
@@ -74,6 +82,7 @@ fn row(run: &Run) -> [String; 8] {
     [
         Some(run.id.to_string()),
         header.map(|header| output::time(header.started_ms)),
+        run.record.as_ref().map(ended),
         Some(state_name(run.state).to_owned()),
         selection,
         totals.map(|totals| output::count(totals.objects)),

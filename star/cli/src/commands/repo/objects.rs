@@ -32,7 +32,9 @@ pub(super) fn list(global: &GlobalArgs, repository: &Repository, run: &RunArgs, 
     run.announce(repository, &chosen)?;
     output::set_ends_with_reader(true);
     let mut exit = Exit::Done;
+    let mut is_empty = true;
     Search::new(repository, prefix).list(&chosen.1, |found| {
+        is_empty = false;
         match found {
             Ok((key, info)) if global.json => output::json_line(&json_of(key, info))?,
             Ok((key, info)) => {
@@ -50,6 +52,9 @@ pub(super) fn list(global: &GlobalArgs, repository: &Repository, run: &RunArgs, 
         }
         Ok::<_, CliError>(())
     })?;
+    if is_empty {
+        output::note(format!("no key of this run starts with {prefix:?}"));
+    }
     Ok(exit)
 }
 

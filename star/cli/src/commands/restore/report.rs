@@ -45,6 +45,9 @@ pub(super) fn print_outcome(global: &GlobalArgs, options: &Options, outcome: &Ou
             };
             ("CONFLICT", format!("skipped: {}{reason}, version {version}", name()))
         }
+        Status::MadeCurrent { is_deleted: true } if !options.dry_run => {
+            ("MARKED_DELETED", format!("deleted, as in the backup: {}. Its versions stay", name()))
+        }
         Status::MadeCurrent { is_deleted } if options.dry_run => {
             let what = if *is_deleted { "a delete marker" } else { "the backup's version" };
             ("WOULD_MAKE_CURRENT", format!("would make {what} current for {}", name()))
@@ -118,6 +121,7 @@ pub(super) fn summary(options: &Options, totals: Totals) -> String {
     let unchanged = output::count(totals.unchanged);
     let mut parts = vec![format!("{restored} {verb}, {unchanged} unchanged")];
     parts.extend(output::nonzero(&[
+        (totals.markers, "marked as deleted"),
         (totals.expired, "expired"),
         (totals.deleted, "deleted"),
         (totals.not_current, "not current"),
@@ -130,7 +134,8 @@ pub(super) fn print_totals(global: &GlobalArgs, options: &Options, finished: &Fi
     let totals = finished.totals;
     let Totals { restored, unchanged, conflicts, not_current, unchecked, withheld, expired, failed, .. } = totals;
     let line = json!({
-        "restored": restored,
+        "restored": restored + totals.markers,
+        "marked_deleted": totals.markers,
         "unchanged": unchanged,
         "versions": totals.versions(),
         "buckets": totals.buckets,

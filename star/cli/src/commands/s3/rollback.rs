@@ -83,7 +83,7 @@ impl RollbackArgs {
 /// Parses a time that is not after `now_ms`.
 pub(crate) fn past_time(text: &str, now_ms: u64) -> Result<u64, CliError> {
     let time_ms = parse_time(text, now_ms).ok_or_else(|| {
-        CliError::usage(format!("{text:?} is not a time since 1970"))
+        CliError::usage(format!("{text:?} is no date, time or age"))
             .hint("use a form such as 2027-01-01, '2027-01-01 18:00', 2027-01-01T18:00:00+01:00 or '2 hours ago'")
     })?;
     if time_ms > now_ms {
