@@ -184,6 +184,7 @@ steps() {
         echo "sim/$mode/plain simulate 600 --mode $mode"
         echo "sim/$mode/laps simulate 400 --mode $mode --laps --late --objects"
         echo "sim/$mode/cold-keys simulate 400 --mode $mode --cold-keys --objects"
+        echo "sim/$mode/updates simulate 400 --mode $mode --updates --mixed"
         echo "sim/$mode/lose-disk-mixed simulate 400 --mode $mode --lose-disk --mixed"
         echo "sim/$mode/no-journals simulate 1000 --mode $mode --no-journals"
         echo "sim/$mode/changes simulate 400 --mode $mode --changes --mixed"

@@ -104,7 +104,11 @@ fn any_request() -> impl Strategy<Value = RequestBody> {
         (vec((any_key(), any_encoding(), any::<u32>(), any::<u64>()), 0..5), any_id()).prop_map(
             |(parts, request_id)| {
                 let entry = |(key, encoding, value_bytes, born)| SetEntry { key, encoding, value_bytes, born };
-                RequestBody::SetMany { entries: parts.into_iter().map(entry).collect(), request_id }
+                RequestBody::SetMany {
+                    entries: parts.into_iter().map(entry).collect(),
+                    request_id,
+                    action: star_core::message::BatchAction::Set,
+                }
             }
         ),
         Just(RequestBody::Status),

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use star_core::{
     ErrorCode, Time,
     admission::{refuse_key, refuse_parts, refuse_request_id, refuse_value},
-    message::{Condition, ManyEntry, NoMessage, Request, RequestBody, Response, ResponseBody},
+    message::{BatchAction, Condition, ManyEntry, NoMessage, Request, RequestBody, Response, ResponseBody},
     protocol::{Effects, Input, Protocol, Token},
 };
 use tokio::sync::mpsc;
@@ -83,7 +83,6 @@ impl Desk {
                 }
                 self.reads.push((token, request.body));
             }
-            RequestBody::Object(_) => return Err(star_core::admission::only_plain_objects()),
             RequestBody::Set { condition: Condition::Restore { .. }, .. }
             | RequestBody::Delete { condition: Condition::Restore { .. }, .. } => {
                 let text =
@@ -99,7 +98,7 @@ impl Desk {
                 self.write(Write { key, change: Change::Delete, condition, request_id })?;
                 self.askers.push(Asker::One(token));
             }
-            RequestBody::SetMany { entries, request_id } => {
+            RequestBody::SetMany { entries, request_id, action: BatchAction::Set } => {
                 refuse(refuse_parts(entries.len()))?;
                 let keys: usize = entries.iter().map(|entry| entry.key.len()).sum();
                 refuse(refuse_value(request.value.len() + keys, VALUE_BYTES_MAX))?;
@@ -118,6 +117,9 @@ impl Desk {
                     }
                 }
                 self.askers.push(Asker::Many(token, entries.len()));
+            }
+            RequestBody::SetMany { .. } | RequestBody::Object(_) => {
+                return Err(star_core::admission::only_plain_objects());
             }
             RequestBody::Status => return Err(ResponseBody::Status(self.status.json())),
         }

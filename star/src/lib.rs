@@ -29,7 +29,7 @@ pub use server::{ServerOptions, StarServer, StartError, control_plane, wait_for_
 pub use star_client::{
     Attributes, BlockingClient, BlockingReader, BlockingWriter, ByteRange, Cache, CacheError, CacheUsage, Capacity,
     CasOutcome, Change, ClientError, ClientOptions, Condition, Credentials, Cursor, Encoding, ErrorCode, Event, Expiry,
-    Failure, FeedConfig, FeedStatus, InvalidCursor, ListEntry, Listing, Mirror, NetworkError, Object, ObjectInfo,
+    Failure, FeedConfig, FeedStatus, InvalidCursor, ListEntry, Listing, Lock, Mirror, NetworkError, Object, ObjectInfo,
     ObjectReader, ObjectRef, ObjectWriter, Options, Page, Room, Spool, SpoolingWriter, Staged, StarClient,
     Subscription, Transport, Value, Version, WriteOptions,
 };

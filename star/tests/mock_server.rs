@@ -47,7 +47,7 @@ async fn serve(mut stream: TcpStream, answers: Answers, asked: Asked) {
                 RequestBody::Object(ref request) if let ObjectRequest::Put { request_id, .. } = &**request => {
                     answer_one(request_id)
                 }
-                RequestBody::SetMany { entries, request_id } => {
+                RequestBody::SetMany { entries, request_id, .. } => {
                     let mut asked = asked.lock().unwrap();
                     asked.push((request_id.clone(), entries.len()));
                     let answer = |part| answers(&request_id.part(part as u64), part, asked.len() - 1);

@@ -247,3 +247,37 @@ fn json_clients_upload_describe_read_list_and_delete() {
     let deleted = |count, more| json!({"status": "OK", "deleted": count, "more": more});
     assert_eq!([delete(), delete(), delete()], [deleted(1, true), deleted(1, false), deleted(0, false)]);
 }
+
+#[test]
+fn both_clients_count_expire_and_lock() {
+    let hour = Duration::from_hours(1);
+    block_on(async {
+        let (cluster, client) = start(3, Transport::Tcp).await;
+        let objects = [("a", Bytes::from("41")), ("b", Bytes::new())];
+        client.put_many(&objects, WriteOptions::default().ttl(hour)).await.expect("writes");
+        assert_eq!(client.increment("a", 1, None).await, Ok(42));
+        let lock = client.lock("lock", hour).await.expect("a lock");
+        let addrs = addrs(&cluster);
+        let blocking = tokio::task::spawn_blocking(move || {
+            let client = BlockingClient::connect(&addrs, options(Transport::Auto)).expect("a client");
+            assert_eq!(client.increment("a", -2, None), Ok(40));
+            assert!(client.stat("a").expect("a read").expect("an object").expires_ms.is_some());
+            client.expire("a", star::Expiry::Never, Condition::Always).expect("a write").expect("an object");
+            assert_eq!(client.stat("a").expect("a read").expect("an object").expires_ms, None);
+            assert_eq!(client.delete_many(&["a", "b", "c"]), Ok(2));
+            assert!(client.try_lock("lock", hour, Duration::ZERO).expect("an attempt").is_none());
+            client
+        });
+        let blocking = blocking.await.expect("the calls");
+        let token = lock.token();
+        assert!(lock.is_held());
+        drop(lock);
+        let next = tokio::task::spawn_blocking(move || {
+            let lock = blocking.lock("lock", hour).expect("a lock");
+            assert_eq!(blocking.wait(lock.release()), Ok(Ok(true)));
+            lock.token()
+        });
+        assert!(next.await.expect("the calls") > token);
+        assert_eq!(client.contains("lock").await, Ok(false));
+    });
+}

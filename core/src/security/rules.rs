@@ -9,7 +9,10 @@ use crate::{
     admission::refuse_request_id,
     hex::hex,
     ids::{RequestId, Version},
-    message::{Condition, FeedAction, ListRequest, Local, ObjectRequest, RequestBody, WatchRequest},
+    message::{
+        BatchAction, Condition, FeedAction, ListRequest, Local, ObjectRequest, RequestBody, Update, WatchRequest,
+        WriteOptions,
+    },
     object::{Attributes, Expiry, is_system},
     planted::is_planted,
 };
@@ -97,11 +100,19 @@ fn check_request(caller: &Caller<'_>, body: &mut RequestBody) -> Decision {
             caller.check(Verb::Delete, key.as_str())?;
             caller.check_change(key.as_str(), *condition, request_id)
         }
-        RequestBody::SetMany { entries, request_id } => {
+        RequestBody::SetMany { entries, request_id, action } => {
             caller.scope(request_id);
+            ensure(*action != BatchAction::DeleteByRules || caller.key.rights.admin, || Forbidden::ActAsGateway)?;
             entries.iter().map(|entry| entry.key.as_str()).try_for_each(|key| {
-                caller.check(Verb::Add, key)?;
-                caller.check(Verb::Overwrite, key)?;
+                if action.is_delete() {
+                    caller.check(Verb::Delete, key)?;
+                } else {
+                    caller.check(Verb::Add, key)?;
+                    caller.check(Verb::Overwrite, key)?;
+                }
+                if let BatchAction::Put(options) = action {
+                    caller.check_options(key, options, Condition::Always)?;
+                }
                 caller.check_change(key, Condition::Always, &mut RequestId::Unnamed)
             })
         }
@@ -117,14 +128,8 @@ fn check_object_request(caller: &Caller<'_>, request: &mut ObjectRequest) -> Dec
     }
     match request {
         ObjectRequest::Put { key, options, condition, request_id, .. } => {
-            // A refusal would break clients that pass on the attributes that they have read.
-            if !rights.admin && !is_planted("forge-attribute") {
-                options.attributes.metadata.remove(Attributes::S3_ENTRY);
-            }
-            options.follows_bucket_rules &= rights.admin;
             caller.check_put(key.as_str(), condition, request_id)?;
-            let may_expire_existing = options.expiry != Expiry::Never && !is_creation(*condition);
-            if may_expire_existing { caller.check(Verb::Delete, key.as_str()) } else { Ok(()) }
+            caller.check_options(key.as_str(), options, *condition)
         }
         // A chunk is never replaced.
         ObjectRequest::PutChunk { key, request_id, .. } => {
@@ -240,6 +245,25 @@ impl Caller<'_> {
             *condition = Condition::IfAbsent;
         }
         self.check_change(key, *condition, request_id)
+    }
+
+    /// Checks the options of a put, and removes those that need admin rights.
+    fn check_options(&self, key: &str, options: &mut WriteOptions, condition: Condition) -> Decision {
+        let is_admin = self.key.rights.admin;
+        // A refusal would break clients that pass on the attributes that they have read.
+        if !is_admin && !is_planted("forge-attribute") {
+            options.attributes.metadata.remove(Attributes::S3_ENTRY);
+        }
+        options.follows_bucket_rules &= is_admin;
+        options.uses_reserve &= is_admin;
+        match options.update {
+            // The response shows the value.
+            Some(Update::Increment) => self.check(Verb::Read, key),
+            None | Some(Update::Lifetime) if options.expiry != Expiry::Never && !is_creation(condition) => {
+                self.check(Verb::Delete, key)
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Checks what all changes have in common.

@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 
 use crate::{
     key::Key,
-    message::{ObjectRequest, Request, RequestBody, ResponseBody, json},
+    message::{ObjectRequest, Request, RequestBody, ResponseBody, WriteOptions, json},
     replication::requests::charged_bytes,
 };
 
@@ -28,7 +28,11 @@ impl WriteGroup {
         let (key, is_delete) = match &request.body {
             RequestBody::Set { key, .. } => (key, false),
             RequestBody::Delete { key, .. } => (key, true),
-            RequestBody::Object(request) if let ObjectRequest::Put { key, .. } = &**request => (key, false),
+            RequestBody::Object(request)
+                if let ObjectRequest::Put { key, options: WriteOptions { update: None, .. }, .. } = &**request =>
+            {
+                (key, false)
+            }
             _ => return None,
         };
         self.charged_bytes += charged_bytes(key.len() as u32) + request.value.len() as u64;

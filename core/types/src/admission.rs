@@ -73,15 +73,17 @@ pub fn value_too_large(bytes: usize, bytes_max: usize) -> Failure {
     Failure::new(ErrorCode::TooLarge, text)
 }
 
-/// Refuses a restore that asks for versions so high that later ones could overflow.
+/// Refuses a leader's own conditions, and a restore that asks for versions so high that later ones could overflow.
 #[inline]
 pub fn refuse_condition(condition: Condition) -> Option<ResponseBody> {
-    let Condition::Restore { generation, .. } = condition else { return None };
-    (generation > Version::GENERATION_MAX).then(|| {
-        let text =
-            format!("the restore asks for version generation {generation}; the limit is {}", Version::GENERATION_MAX);
-        ResponseBody::error(ErrorCode::BadRequest, text)
-    })
+    let text = match condition {
+        Condition::Restore { generation, .. } if generation > Version::GENERATION_MAX => {
+            format!("the restore asks for version generation {generation}; the limit is {}", Version::GENERATION_MAX)
+        }
+        Condition::Updated | Condition::Incremented(_) => "only servers may use this condition".to_owned(),
+        _ => return None,
+    };
+    Some(ResponseBody::error(ErrorCode::BadRequest, text))
 }
 
 /// Refuses a request id that is empty, too long, or has a NUL character in it, which the ids of parts use.

@@ -123,6 +123,8 @@ pub enum FailureKind {
         /// The [`ClientId::born`](crate::ClientId::born) for further writes to that shard.
         born: u64,
     },
+    /// An increment has found no 64-bit integer, or would exceed its range.
+    InvalidCounter,
 }
 
 /// A refusal: its kind, and a sentence for people (what happened, why, what to do next).

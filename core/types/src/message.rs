@@ -15,9 +15,9 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 pub use self::{
     cursor::{Cursor, InvalidCursor, ShardPosition},
     local::{Capacity, ChunkId, Local, RoomPlace},
-    object::{ObjectRequest, ObjectResponse, PauseAction, ReadPart, WriteOptions},
+    object::{ObjectRequest, ObjectResponse, PauseAction, ReadPart, Update, WriteOptions},
     operation::Operation,
-    request::{Condition, ListRequest, Request, RequestBody, SetEntry, decode_set},
+    request::{BatchAction, Condition, ListRequest, Request, RequestBody, SetEntry, decode_set},
     response::{ManyEntry, Response, ResponseBody},
     watch::{Change, ChangeBatch, FeedAction, FeedConfig, FeedName, FeedStatus, WatchRequest},
 };

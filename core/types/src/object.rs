@@ -129,6 +129,11 @@ impl Expiry {
     /// The latest time that an object can have: the end of the year 9999, in milliseconds since 1970.
     pub const TIME_MS_MAX: u64 = 253_402_300_799_999;
 
+    /// Returns the expiry that comes this long after the write.
+    pub fn after(ttl: std::time::Duration) -> Self {
+        Self::AfterMs(u64::try_from(ttl.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX))
+    }
+
     /// Returns the deadline of a write at `now_ms`.
     pub fn deadline_ms(self, now_ms: u64) -> Option<u64> {
         let deadline = match self {

@@ -1006,7 +1006,11 @@ impl Replica {
             Outcome::Conflict(version) => ResponseBody::Conflict { version },
             Outcome::NotFound => ResponseBody::NotFound,
             Outcome::Forgotten => self.sessions.refusal(self.star, stars, self.committed),
-            Outcome::Incomplete => ResponseBody::error(ErrorCode::BadRequest, "CRAQ stores no objects with chunks"),
+            Outcome::Incomplete
+            | Outcome::Number(_)
+            | Outcome::NotAnInteger
+            | Outcome::Overflow
+            | Outcome::Unreadable => ResponseBody::error(ErrorCode::BadRequest, "CRAQ stores no objects with chunks"),
             Outcome::NoSpace => {
                 let text = "the write was not applied: the store of the chain's head is nearly full. \
                         Delete objects, or start the nodes with a larger --capacity";

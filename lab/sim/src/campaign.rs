@@ -64,6 +64,8 @@ pub struct Campaign {
     pub disaster: bool,
     /// Whether clients use objects with chunks and lifetimes, and servers have wall clocks.
     pub objects: bool,
+    /// Whether those clients also send updates, and the others delete in batches. It implies `objects`.
+    pub updates: bool,
     /// Whether servers with journals have their keys on disk, and must wait for them.
     pub cold_keys: bool,
     /// Whether clients follow watches and feeds, and the change logs are small.
@@ -257,8 +259,9 @@ impl Campaign {
         if self.disaster {
             settings = settings.with_disasters(&mut random);
         }
-        if self.objects {
+        if self.objects || self.updates {
             settings = settings.with_objects(&mut random);
+            settings.workload.has_updates = self.updates;
             subject.objects = settings.objects;
         }
         if self.laps {
@@ -374,6 +377,7 @@ impl Campaign {
             (self.sick, " --sick"),
             (self.disaster, " --disaster"),
             (self.objects, " --objects"),
+            (self.updates, " --updates"),
             (self.cold_keys, " --cold-keys"),
             (self.changes, " --changes"),
             (self.mixed, " --mixed"),

@@ -48,6 +48,7 @@ sim: runs the Star protocol in a deterministic simulation, injects faults, and c
                   document; the control plane's voters change too, and no disk is damaged
   --objects       clients upload objects in chunks, stall and die, and give objects lifetimes; wall clocks are wrong,
                   values are damaged, and stores are small
+  --updates       as --objects, with increments, new lifetimes, writes that keep attributes, and deletes in batches
   --cold-keys     keys are only on disk until a server asks for them
   --changes       clients follow watches and feeds, and the change logs are small
   --mixed         each seed draws further flags from those above, and may run without journals or damage
@@ -153,6 +154,7 @@ fn options(mut words: impl Iterator<Item = String>) -> Result<Options, String> {
             "--laps" => options.campaign.laps = true,
             "--disaster" => options.campaign.disaster = true,
             "--objects" => options.campaign.objects = true,
+            "--updates" => options.campaign.updates = true,
             "--cold-keys" => options.campaign.cold_keys = true,
             "--changes" => options.campaign.changes = true,
             "--mixed" => options.campaign.mixed = true,

@@ -7,7 +7,7 @@ use star_control::{ClusterState, ServerRecord, Standing, View};
 use star_core::{
     ids::{Epoch, Incarnation, RequestId, ServerId},
     key::Key,
-    message::{Condition, ObjectRequest, ReadPart, Request, RequestBody, ResponseBody, WriteOptions},
+    message::{Condition, ObjectRequest, ObjectResponse, ReadPart, Request, RequestBody, ResponseBody, WriteOptions},
     object::{Expiry, Run},
     protocol::{Effect, Input, Protocol, TICK_MS, Token},
     store::{Encoding, MemoryStore, prelude::*},
@@ -185,6 +185,49 @@ fn check(bug: ObjectBug, is_right: impl Fn(&mut Net) -> bool) {
 fn check_from_start(bug: ObjectBug, drops_clocks: bool, is_right: impl Fn(&mut Net) -> bool) {
     assert!(is_right(&mut Net::new(None, drops_clocks)), "the script fails without a bug");
     assert!(!is_right(&mut Net::new(Some(bug), drops_clocks)), "the script does not find {bug:?}");
+}
+
+fn increment(net: &mut Net, server: u16, ttl_ms: Option<u64>) -> u64 {
+    let options = ttl_ms.map_or_default(|ttl| WriteOptions::default().ttl(Duration::from_millis(ttl)));
+    net.ask(server, ObjectRequest::increment(Key::new("k"), 1, options, RequestId::Unnamed))
+}
+
+fn have_sums(net: &Net, requests: [u64; 2], sums: [i64; 2]) -> bool {
+    requests.map(|request| net.responses[&request].0.clone()) == sums.map(|sum| ObjectResponse::Number(sum).into())
+}
+
+#[test]
+fn an_increment_continues_from_an_uncommitted_one() {
+    check(ObjectBug::UpdateIgnoresUncommitted, |net| {
+        net.stalled = vec![(2, 0)];
+        let requests = [increment(net, 0, None), increment(net, 1, None)];
+        net.resume_links();
+        have_sums(net, requests, [1, 2])
+    });
+}
+
+#[test]
+fn a_new_leader_computes_an_increment_again() {
+    check(ObjectBug::OutdatedUpdateAccepted, |net| {
+        net.stalled = vec![(0, 1), (0, 2)];
+        let late = increment(net, 0, None);
+        net.elect(1);
+        let early = increment(net, 1, None);
+        net.resume_links();
+        have_sums(net, [early, late], [1, 2])
+    });
+}
+
+#[test]
+fn a_counter_expires_although_it_has_uncommitted_writes() {
+    check(ObjectBug::DueObjectUpdated, |net| {
+        net.stalled = vec![(2, 0)];
+        let first = increment(net, 0, Some(SHORT_MS));
+        net.settle();
+        let second = increment(net, 0, Some(HOUR_MS));
+        net.resume_links();
+        have_sums(net, [first, second], [1, 1])
+    });
 }
 
 /// Lets server 0 stamp a delete that nobody receives. Server 1 then leads, stamps `write`, and gets the delete afterwards.

@@ -16,9 +16,26 @@ fn run(like: Campaign, modes: &[Mode], seeds: u64) {
             Err(failure) => panic!("seed {seed} fails {failure}\nrun it again: {}", campaign.replay(seed)),
         }
     }
-    let ObjectCounts { uploads, abandoned, incomplete, assembled, replaced, due, no_space } = total.objects;
+    let ObjectCounts { uploads, abandoned, incomplete, assembled, replaced, due, no_space, increments } = total.objects;
+    assert_eq!(increments > 100, like.updates, "{total:?}");
     assert!([uploads, abandoned, incomplete, assembled, replaced, due].iter().all(|count| *count > 5), "{total:?}");
     assert!(no_space > 0 && total.undecided == 0, "{total:?}");
+}
+
+#[test]
+fn updates_take_effect_once_while_servers_fail() {
+    let plain = Campaign { updates: true, late: true, ..Campaign::default() };
+    run(plain, &[Mode::Turnover, Mode::Churn], 20);
+    run(Campaign { journals: true, cold_keys: true, ..plain }, &[Mode::Turnover, Mode::Kills], 20);
+}
+
+#[test]
+fn wrong_updates_are_found() {
+    for bug in [ObjectBug::UpdateIgnoresUncommitted, ObjectBug::OutdatedUpdateAccepted] {
+        let campaign =
+            Campaign { updates: true, mode: Mode::Turnover, bug: Some(Bug::Object(bug)), ..Campaign::default() };
+        assert!((0..100).any(|seed| campaign.run(seed).is_err()), "{bug:?} was not found");
+    }
 }
 
 mod soak {

@@ -206,7 +206,10 @@ const DROP_SCRIPTS: [DropBug; 5] = [
 ];
 
 /// Those that hardly any seed shows; `object_rules.rs` has a script for each.
-const OBJECT_SCRIPTS: [Object; 10] = [
+const OBJECT_SCRIPTS: [Object; 13] = [
+    Object::UpdateIgnoresUncommitted,
+    Object::OutdatedUpdateAccepted,
+    Object::DueObjectUpdated,
     Object::EarlierTimesIgnored,
     Object::FenceIgnored,
     Object::ReferencesNotRechecked,

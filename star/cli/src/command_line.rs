@@ -15,10 +15,13 @@ use crate::{
         copy::{CpArgs, SyncArgs},
         del::DelArgs,
         disk::DiskArgs,
+        expire::ExpireArgs,
         feed::FeedArgs,
         get::GetArgs,
+        increment::IncrementArgs,
         index::IndexArgs,
         keys::KeysArgs,
+        lock::LockArgs,
         ls::LsArgs,
         man::ManArgs,
         model::ModelArgs,
@@ -110,9 +113,15 @@ pub(crate) enum Command {
     Get(GetArgs),
     /// Print an object's size, version, times and attributes
     Stat(StatArgs),
-    /// Delete an object, or all objects with a prefix
+    /// Delete objects by key, or all objects with a prefix
     #[command(visible_aliases = ["delete", "rm"])]
     Del(DelArgs),
+    /// Add to a counter, and print the sum
+    Increment(IncrementArgs),
+    /// Change an object's lifetime
+    Expire(ExpireArgs),
+    /// Run a command while holding a lock
+    Lock(LockArgs),
     /// List keys
     #[command(visible_alias = "scan")]
     Ls(LsArgs),

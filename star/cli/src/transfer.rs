@@ -14,7 +14,7 @@ use star_s3::{S3Error, direct};
 
 pub(crate) use self::{
     download::Download,
-    upload::{AttributeArgs, Input, Upload},
+    upload::{AttributeArgs, Input, Upload, parse_ttl},
 };
 use crate::{
     args::{ConnectArgs, GlobalArgs},
@@ -79,9 +79,11 @@ async fn commit(
 ) -> Result<CasOutcome, CliError> {
     let staged = Arc::new(staged);
     let outcome = match staged.commit(key, options.clone(), condition).await {
-        Err(refusal) if refusal.is_bucket_rule() => direct::put(client, key, Arc::clone(&staged), options, condition)
-            .await
-            .map_err(|error| explain(&error, refusal)),
+        Err(refusal) if refusal.is_bucket_rule() && options.update.is_none() => {
+            direct::put(client, key, Arc::clone(&staged), options, condition)
+                .await
+                .map_err(|error| explain(&error, refusal))
+        }
         // Releasing the chunks would wait as long again for servers that are gone.
         Err(error) if error.retry() => return Err(error.into()),
         outcome => outcome.map_err(CliError::from),
@@ -109,7 +111,14 @@ pub(crate) async fn delete(
 /// Deletes the objects of `keys`, each by itself, and returns how many there were.
 pub(crate) async fn delete_many(client: &StarClient, keys: &[String]) -> Result<u64, CliError> {
     let mut count = 0;
-    for batch in keys.chunks(DELETES_IN_FLIGHT) {
+    let mut guarded = Vec::new();
+    for (key, result) in keys.iter().zip(client.delete_each(keys).await?) {
+        match result {
+            Err(refusal) if refusal.is_bucket_rule() => guarded.push(key),
+            result => count += u64::from(result?),
+        }
+    }
+    for batch in guarded.chunks(DELETES_IN_FLIGHT) {
         let deletes = stream::iter(batch).map(|key| delete(client, key, Condition::Always));
         // No delete is abandoned halfway after an error.
         for outcome in deletes.buffer_unordered(DELETES_IN_FLIGHT).collect::<Vec<_>>().await {

@@ -13,15 +13,17 @@ use bytes::Bytes;
 use star_core::{
     Clock, ErrorCode, KeyRef, Version,
     message::{Capacity, Condition, Cursor, FeedConfig, FeedStatus, WriteOptions},
-    object::{ByteRange, ObjectInfo},
+    object::{ByteRange, Expiry, ObjectInfo},
+    store::Encoding,
+    time::ClusterTime,
 };
 use star_objstore::OwnerProcess;
 use tokio::{sync::oneshot, task::yield_now, time::timeout};
 
 pub use self::objects::{BlockingReader, BlockingWriter};
 use crate::{
-    CasOutcome, ClientError, Event, Listing, Mirror, Object, ObjectRef, Options, Page, Room, StarClient, Subscription,
-    mapped::MappedRead, throttle::Throttle,
+    CasOutcome, ClientError, Event, Listing, Lock, Mirror, Object, ObjectRef, Options, Page, Room, StarClient,
+    Subscription, mapped::MappedRead, throttle::Throttle,
 };
 
 /// A client whose operations block the calling thread. It wraps a [`StarClient`] and a runtime of its own.
@@ -229,6 +231,65 @@ impl BlockingClient {
     pub fn set_many(&self, objects: &[(&str, Bytes)]) -> Result<Vec<Version>, ClientError> {
         let this = self.here()?;
         this.runtime.block_on(this.client.set_many(objects))
+    }
+
+    /// Like [`Self::set_many`], and gives all objects the same lifetime and attributes.
+    pub fn put_many(&self, objects: &[(&str, Bytes)], options: WriteOptions) -> Result<Vec<Version>, ClientError> {
+        self.wait(self.client()?.put_many(objects, options))?
+    }
+
+    /// Deletes the objects of `keys`, and returns how many there were. See [`StarClient::delete_many`].
+    pub fn delete_many(&self, keys: &[impl AsRef<str>]) -> Result<u64, ClientError> {
+        self.wait(self.client()?.delete_many(keys))?
+    }
+
+    /// Stores `value` with the given `encoding`, if `condition` holds. See [`StarClient::write`].
+    pub fn write(
+        &self,
+        key: &str,
+        value: Bytes,
+        encoding: Encoding,
+        condition: Condition,
+    ) -> Result<CasOutcome, ClientError> {
+        self.wait(self.client()?.write(key, value, encoding, condition))?
+    }
+
+    /// Adds `delta` to a counter, and returns the sum. See [`StarClient::increment`].
+    pub fn increment(&self, key: &str, delta: i64, ttl: Option<Duration>) -> Result<i64, ClientError> {
+        self.wait(self.client()?.increment(key, delta, ttl))?
+    }
+
+    /// Gives an object another lifetime. See [`StarClient::expire`].
+    pub fn expire(&self, key: &str, expiry: Expiry, condition: Condition) -> Result<Option<CasOutcome>, ClientError> {
+        self.wait(self.client()?.expire(key, expiry, condition))?
+    }
+
+    /// Returns the cluster's time of day. See [`StarClient::time`].
+    pub fn time(&self) -> Result<ClusterTime, ClientError> {
+        self.wait(self.client()?.time())?
+    }
+
+    /// Waits for a lock, which a thread then renews. See [`StarClient::lock`].
+    ///
+    /// Pass the futures of [`Lock::lost`] and [`Lock::release`] to [`Self::wait`].
+    pub fn lock(&self, key: &str, ttl: Duration) -> Result<Lock, ClientError> {
+        Ok(self.try_lock(key, ttl, Duration::MAX)?.expect("the wait has no limit"))
+    }
+
+    /// Like [`Self::lock`], but returns `None` if another holder still has the lock after `wait`.
+    pub fn try_lock(&self, key: &str, ttl: Duration, wait: Duration) -> Result<Option<Lock>, ClientError> {
+        let acquired = self.wait(Lock::acquire(self.client()?.clone(), key.to_owned(), ttl, wait))??;
+        acquired.map(|(lock, renewals)| self.spawn("star-lock", renewals).map(|()| lock)).transpose()
+    }
+
+    /// Runs a future to its end on a new thread.
+    #[doc(hidden)]
+    pub fn spawn(&self, name: &str, work: impl Future<Output = ()> + Send + 'static) -> Result<(), ClientError> {
+        let runtime = Arc::clone(&self.here()?.runtime);
+        let started = thread::Builder::new().name(name.to_owned()).spawn(move || runtime.block_on(work));
+        started
+            .map(drop)
+            .map_err(|error| ClientError::refused(ErrorCode::Internal, format!("cannot start a thread: {error}")))
     }
 
     /// Starts watching the keys that start with `prefix`. [`Self::next`] returns the events. See [`StarClient::subscribe`].

@@ -1,16 +1,16 @@
 //! [`StarClient`]: the calls of the async client. They build requests, and a [`Router`] sends them.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use star_core::{
     Clock, ErrorCode, Key, KeyRef, RequestId, StarId, Version,
     admission::PARTS_MAX,
     message::{
-        Capacity, Condition, Cursor, FeedAction, FeedConfig, FeedStatus, ObjectRequest, ObjectResponse, PauseAction,
-        ReadPart, Request, RequestBody, Response, ResponseBody, WriteOptions,
+        BatchAction, Capacity, Condition, Cursor, FeedAction, FeedConfig, FeedStatus, ObjectRequest, ObjectResponse,
+        PauseAction, ReadPart, Request, RequestBody, Response, ResponseBody, WriteOptions,
     },
-    object::{ByteRange, CHUNK_BYTES, ObjectInfo, Run, RunId, salted},
+    object::{ByteRange, CHUNK_BYTES, Expiry, ObjectInfo, Run, RunId, salted},
     security::Credentials,
     store::Encoding,
     time::ClusterTime,
@@ -19,7 +19,7 @@ use star_objstore::Evicted;
 use tokio::task::JoinSet;
 
 use crate::{
-    Cache, CasOutcome, ClientError, ContentLabel, Listing, Mirror, Object, ObjectReader, ObjectRef, ObjectWriter,
+    Cache, CasOutcome, ClientError, ContentLabel, Listing, Lock, Mirror, Object, ObjectReader, ObjectRef, ObjectWriter,
     Options, Page, Room, SharedObject, Staged, Subscription,
     cache::CacheRead,
     feed,
@@ -29,15 +29,12 @@ use crate::{
     mapped::{LocalRead, ManyRead, MappedRead},
     object,
     objects::{PAGE_BYTES_MAX, Upload, find_name, random_id, replaced, write_hold},
-    outcome,
+    outcome, outcome_if_found,
     router::Router,
     servers::Servers,
 };
 #[cfg(doc)]
 use crate::{ClientOptions, Transport};
-
-/// The number of concurrent deletes of [`StarClient::delete_prefix`].
-const DELETES_IN_FLIGHT: usize = 256;
 
 /// An async client of a cluster. It needs a tokio runtime. Clones are cheap and share their connections.
 ///
@@ -305,10 +302,7 @@ impl StarClient {
         } else {
             RequestBody::Delete { key, condition, request_id: RequestId::Unnamed }.into()
         };
-        match self.router.call(request).await?.body {
-            ResponseBody::NotFound => Ok(None),
-            other => outcome(other).map(Some),
-        }
+        outcome_if_found(self.router.call(request).await?.body)
     }
 
     /// Returns the name of each server with its status as JSON text, or with an error if it does not respond.
@@ -372,8 +366,97 @@ impl StarClient {
     /// This is not a transaction. Each write is applied on its own, and after an error some of them may have been applied.
     /// An invalid key is refused before anything is written.
     pub async fn set_many(&self, objects: &[(&str, Bytes)]) -> Result<Vec<Version>, ClientError> {
+        self.put_many(objects, WriteOptions::default()).await
+    }
+
+    /// Like [`Self::set_many`], and gives all objects the same lifetime and attributes.
+    pub async fn put_many(
+        &self,
+        objects: &[(&str, Bytes)],
+        options: WriteOptions,
+    ) -> Result<Vec<Version>, ClientError> {
         self.check_keys(&objects.iter().map(|(key, _)| *key).collect::<Vec<_>>()).await?;
-        many::write(&self.router, objects).await
+        let encoding = options.encoding;
+        let action = if options.is_plain() { BatchAction::Set } else { BatchAction::Put(Box::new(options)) };
+        many::write(&self.router, objects, action, encoding).await
+    }
+
+    /// Adds `delta` to the decimal integer that `key` holds, in one atomic step, and returns the sum.
+    ///
+    /// A key without an object counts as 0, and gets the lifetime `ttl`. An existing object keeps its lifetime and attributes.
+    ///
+    /// # Errors
+    ///
+    /// `BAD_REQUEST` if the value is no integer, or the sum exceeds an `i64`. Nothing has changed then.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # async fn example(client: star_client::StarClient) -> Result<(), star_client::ClientError> {
+    /// let visits = client.increment("visits", 1, None).await?;
+    /// # Ok(()) }
+    /// ```
+    pub async fn increment(&self, key: &str, delta: i64, ttl: Option<Duration>) -> Result<i64, ClientError> {
+        let options = ttl.map_or_default(|ttl| WriteOptions::default().ttl(ttl));
+        let request = ObjectRequest::increment(Key::new(key), delta, options, RequestId::Unnamed);
+        match self.router.call(request).await?.body {
+            ResponseBody::Object(response) if let ObjectResponse::Number(sum) = *response => Ok(sum),
+            other => Err(ClientError::unexpected(other)),
+        }
+    }
+
+    /// Gives the object of `key` another lifetime if `condition` holds, without sending its value. `None` if it has no object.
+    ///
+    /// The object gets a new version, and keeps its attributes and its modification time.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// use std::time::Duration;
+    /// use star_client::{Condition, Expiry};
+    ///
+    /// # async fn example(client: star_client::StarClient) -> Result<(), star_client::ClientError> {
+    /// client.expire("session", Expiry::after(Duration::from_secs(1800)), Condition::Always).await?;
+    /// # Ok(()) }
+    /// ```
+    pub async fn expire(
+        &self,
+        key: &str,
+        expiry: Expiry,
+        condition: Condition,
+    ) -> Result<Option<CasOutcome>, ClientError> {
+        let request = ObjectRequest::expire(Key::new(key), expiry, condition, RequestId::Unnamed);
+        outcome_if_found(self.router.call(request).await?.body)
+    }
+
+    /// Waits until `key` has no object, and takes it as a lock. A task of the calling runtime renews it.
+    ///
+    /// If this process dies, the lock is free again after `ttl`, which must be at least a second.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # async fn write_report(token: u64) {}
+    /// # async fn example(client: star_client::StarClient) -> Result<(), star_client::ClientError> {
+    /// let lock = client.lock("locks/report", star_client::Lock::DEFAULT_TTL).await?;
+    /// tokio::select! {
+    ///     () = write_report(lock.token()) => {}
+    ///     () = lock.lost() => eprintln!("another process may have the lock now"),
+    /// }
+    /// lock.release().await?;
+    /// # Ok(()) }
+    /// ```
+    pub async fn lock(&self, key: &str, ttl: Duration) -> Result<Lock, ClientError> {
+        Ok(self.try_lock(key, ttl, Duration::MAX).await?.expect("the wait has no limit"))
+    }
+
+    /// Like [`Self::lock`], but returns `None` if another holder still has the lock after `wait`.
+    pub async fn try_lock(&self, key: &str, ttl: Duration, wait: Duration) -> Result<Option<Lock>, ClientError> {
+        let Some((lock, renewals)) = Lock::acquire(self.clone(), key.to_owned(), ttl, wait).await? else {
+            return Ok(None);
+        };
+        tokio::spawn(renewals);
+        Ok(Some(lock))
     }
 
     /// Returns up to `limit` keys that start with `prefix` and sort after `after`, in ascending byte order.
@@ -603,7 +686,7 @@ impl StarClient {
         let mut count = 0;
         loop {
             let page = self.list(prefix, after.as_deref(), u32::MAX).await?;
-            count += self.delete_many(&page.keys).await?;
+            count += count_deleted(self.delete_each(&page.keys).await?)?;
             after = page.keys.into_iter().next_back();
             if !page.more {
                 return Ok(count);
@@ -611,20 +694,19 @@ impl StarClient {
         }
     }
 
-    /// Deletes the objects of `keys` concurrently, each by itself, and returns how many there were.
-    pub async fn delete_many(&self, keys: &[String]) -> Result<u64, ClientError> {
-        let mut count = 0;
-        for batch in keys.chunks(DELETES_IN_FLIGHT) {
-            let delete = |key: &String| {
-                let client = self.clone();
-                let key = key.clone();
-                async move { client.delete(&key, Condition::Always).await }
-            };
-            for outcome in batch.iter().map(delete).collect::<JoinSet<_>>().join_all().await {
-                count += u64::from(outcome?.is_some());
-            }
-        }
-        Ok(count)
+    /// Deletes the objects of any number of `keys` in batches, and returns how many there were.
+    ///
+    /// This is not a transaction. An invalid key is refused before anything is deleted. After another error, some objects may be deleted.
+    pub async fn delete_many(&self, keys: &[impl AsRef<str>]) -> Result<u64, ClientError> {
+        self.check_keys(&keys.iter().map(AsRef::as_ref).collect::<Vec<_>>()).await?;
+        count_deleted(self.delete_each(keys).await?)
+    }
+
+    /// Like [`Self::delete_many`]. Returns for each key whether it had an object, or why it was refused.
+    #[doc(hidden)]
+    pub async fn delete_each(&self, keys: &[impl AsRef<str>]) -> Result<Vec<Result<bool, ClientError>>, ClientError> {
+        let action = if self.follows_bucket_rules { BatchAction::DeleteByRules } else { BatchAction::Delete };
+        many::delete(&self.router, keys, &action).await
     }
 
     /// Returns a clone whose puts and deletes pass the guards of buckets. The S3 gateway's library uses it, with admin rights.
@@ -886,4 +968,8 @@ impl StarClient {
     pub async fn call(&self, request: Request) -> Result<Response, ClientError> {
         self.router.call(request).await
     }
+}
+
+fn count_deleted(results: Vec<Result<bool, ClientError>>) -> Result<u64, ClientError> {
+    results.into_iter().map(|result| result.map(u64::from)).sum()
 }

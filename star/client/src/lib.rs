@@ -28,6 +28,7 @@ mod feed;
 mod health;
 mod list;
 mod load;
+mod lock;
 mod many;
 mod mapped;
 mod mirror;
@@ -49,6 +50,7 @@ pub use cache::{CachedFile, ContentLabel, Folder, FolderFile, SharedObject};
 pub use client::StarClient;
 pub use error::ClientError;
 pub use list::{Listing, Page};
+pub use lock::Lock;
 pub use mapped::ObjectRef;
 pub use mirror::Mirror;
 pub use objects::{ObjectReader, ObjectWriter, Spool, SpoolingWriter, Staged};
@@ -93,6 +95,11 @@ fn outcome(body: ResponseBody) -> Result<CasOutcome, ClientError> {
         ResponseBody::Conflict { version } => Ok(CasOutcome::Conflict(version)),
         other => Err(ClientError::unexpected(&other)),
     }
+}
+
+/// Like [`outcome`], for a write that needs an object.
+fn outcome_if_found(body: ResponseBody) -> Result<Option<CasOutcome>, ClientError> {
+    if body == ResponseBody::NotFound { Ok(None) } else { outcome(body).map(Some) }
 }
 
 fn object(answer: Response) -> Result<Option<Object>, ClientError> {

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use star_core::{
     Clock, ErrorCode, Failure, Key, KeyRef, RequestId, Version,
     admission::{PARTS_MAX, refuse_key},
-    message::{Condition, ManyEntry, Request, RequestBody, Response, ResponseBody, SetEntry},
+    message::{BatchAction, ManyEntry, Request, RequestBody, Response, ResponseBody, SetEntry},
     network::NetworkError,
     store::Encoding,
 };
@@ -58,27 +58,47 @@ pub(super) fn longest_doubtful_key(keys: &[&str]) -> Result<Option<Key>, ClientE
 }
 
 /// Writes objects in one request, and returns their versions.
-pub(super) async fn write(router: &Arc<Router>, objects: &[(&str, Bytes)]) -> Result<Vec<Version>, ClientError> {
+pub(super) async fn write(
+    router: &Arc<Router>,
+    objects: &[(&str, Bytes)],
+    action: BatchAction,
+    encoding: Encoding,
+) -> Result<Vec<Version>, ClientError> {
     let mut value = Vec::with_capacity(objects.iter().map(|(_, value)| value.len()).sum());
     let mut entries = Vec::with_capacity(objects.len());
     for (key, bytes) in objects {
         let value_bytes = u32::try_from(bytes.len()).map_err(|_| ClientError::unexpected("a value over 4 GiB"))?;
-        entries.push(SetEntry { key: Key::new(*key), encoding: Encoding::Raw, value_bytes, born: 0 });
+        entries.push(SetEntry { key: Key::new(*key), encoding, value_bytes, born: 0 });
         value.extend_from_slice(bytes);
     }
-    let body = RequestBody::SetMany { entries, request_id: RequestId::Unnamed };
-    let request = Request { body, value: value.into() };
-    router
-        .call(request)
-        .await
-        .and_then(parts)
-        .map_err(ClientError::for_batch)?
-        .into_iter()
-        .map(|answer| match answer.body {
-            ResponseBody::Written { version } => Ok(version),
+    let body = RequestBody::SetMany { entries, request_id: RequestId::Unnamed, action };
+    let results = split(router.call(Request { body, value: value.into() }).await.map_err(ClientError::for_batch)?)?;
+    let version = |result: Response| match result.body {
+        ResponseBody::Written { version } => Ok(version),
+        ResponseBody::Error(failure) => Err(ClientError::Refused(failure).for_batch()),
+        other => Err(ClientError::unexpected(&other)),
+    };
+    results.into_iter().map(version).collect()
+}
+
+/// Deletes objects in as few requests as possible. Returns for each key whether it had an object, or why it was refused.
+pub(super) async fn delete(
+    router: &Arc<Router>,
+    keys: &[impl AsRef<str>],
+    action: &BatchAction,
+) -> Result<Vec<Result<bool, ClientError>>, ClientError> {
+    let mut results = Vec::with_capacity(keys.len());
+    for batch in keys.chunks(PARTS_MAX) {
+        let entries = batch.iter().map(|key| SetEntry::without_value(Key::new(key.as_ref()))).collect();
+        let body = RequestBody::SetMany { entries, request_id: RequestId::Unnamed, action: action.clone() };
+        results.extend(split(router.call(body.into()).await?)?.into_iter().map(|result| match result.body {
+            ResponseBody::Written { .. } => Ok(true),
+            ResponseBody::NotFound => Ok(false),
+            ResponseBody::Error(failure) => Err(ClientError::Refused(failure)),
             other => Err(ClientError::unexpected(&other)),
-        })
-        .collect()
+        }));
+    }
+    Ok(results)
 }
 
 /// The results of a `SetMany` of which some parts are sent again, because their shards have refused the client's id.
@@ -150,33 +170,19 @@ pub(super) fn has_text_id(body: &RequestBody) -> bool {
 }
 
 /// The parts of a request with many keys, each as a request of its own.
-pub(super) fn singles(request: &Request) -> impl Iterator<Item = Request> {
-    let (keys, entries, whole_id) = match &request.body {
-        RequestBody::GetMany { keys } => (keys.as_slice(), &[][..], None),
-        RequestBody::SetMany { entries, request_id } => (&[][..], entries.as_slice(), Some(request_id)),
-        _ => (&[][..], &[][..], None),
-    };
-    let reads = keys.iter().map(|key| RequestBody::Get { key: key.clone() }.into());
+pub(super) fn singles(request: &Request) -> Vec<Request> {
     let mut rest = request.value.clone();
-    let writes = entries.iter().zip(0..).map(move |(entry, index)| Request {
-        body: RequestBody::Set {
-            key: entry.key.clone(),
-            encoding: entry.encoding,
-            condition: Condition::Always,
-            request_id: whole_id.map_or(RequestId::Unnamed, |id| entry.request_id(id, index)),
-        },
-        value: rest.split_to((entry.value_bytes as usize).min(rest.len())),
-    });
-    reads.chain(writes)
-}
-
-/// The answers to the parts of a request with many keys; an error if one of them is a refusal.
-fn parts(answer: Response) -> Result<Vec<Response>, ClientError> {
-    let refuse = |part: Response| match part.body {
-        ResponseBody::Error(failure) => Err(ClientError::Refused(failure)),
-        _ => Ok(part),
-    };
-    split(answer)?.into_iter().map(refuse).collect()
+    match &request.body {
+        RequestBody::GetMany { keys } => keys.iter().map(|key| RequestBody::Get { key: key.clone() }.into()).collect(),
+        RequestBody::SetMany { entries, request_id, action } => {
+            let single = |(entry, index): (&SetEntry, u64)| Request {
+                body: action.single(entry.key.clone(), entry.encoding, entry.request_id(request_id, index)),
+                value: rest.split_to((entry.value_bytes as usize).min(rest.len())),
+            };
+            entries.iter().zip(0..).map(single).collect()
+        }
+        _ => Vec::new(),
+    }
 }
 
 /// The answers to the parts of a request with many keys.

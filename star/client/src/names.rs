@@ -118,14 +118,21 @@ pub(super) fn is_write(body: &RequestBody) -> bool {
 mod tests {
     use std::time::Duration;
 
-    use star_core::{message::SetEntry, store::Encoding};
+    use star_core::{
+        message::{BatchAction, SetEntry},
+        store::Encoding,
+    };
 
     use super::*;
 
     /// Returns the ticket of so many writes, with the `number` and `behind` of their request.
     async fn take(names: &Names, count: u64, deadline: Time) -> Result<(Ticket<'_>, (u64, u64)), ClientError> {
         let entry = SetEntry { key: Key::new("k"), encoding: Encoding::Raw, value_bytes: 0, born: 0 };
-        let mut body = RequestBody::SetMany { entries: vec![entry; count as usize], request_id: RequestId::Unnamed };
+        let mut body = RequestBody::SetMany {
+            entries: vec![entry; count as usize],
+            request_id: RequestId::Unnamed,
+            action: BatchAction::Set,
+        };
         let ticket = names.assign(&mut body, deadline).await?;
         let Some(RequestId::Counted { number, behind, .. }) = body.request_id_mut() else { panic!("it has no id") };
         Ok((ticket, (*number, *behind)))

@@ -211,7 +211,7 @@ impl Router {
             Err(error) => return (Err(error), may_be_done),
         };
         let mut again = JoinSet::new();
-        for (place, single) in many::singles(request).enumerate() {
+        for (place, single) in many::singles(request).into_iter().enumerate() {
             let Some(code) =
                 answers.get(place).and_then(|answer| many::passing(&answer.body)).map(|failure| failure.code)
             else {

@@ -105,7 +105,11 @@ pub(super) fn key_of_small_write(request: &Request) -> Option<&Key> {
 
 #[cfg(test)]
 mod tests {
-    use star_core::{RequestId, message::SetEntry, store::Encoding};
+    use star_core::{
+        RequestId,
+        message::{BatchAction, SetEntry},
+        store::Encoding,
+    };
 
     use super::*;
     use crate::directory::tests::directory;
@@ -147,6 +151,7 @@ mod tests {
     fn large_values_and_reads_rotate() {
         let entry = |value_bytes| SetEntry { key: Key::new("k"), encoding: Encoding::Raw, value_bytes, born: 0 };
         let batch = |sizes: &[u32]| RequestBody::SetMany {
+            action: BatchAction::Set,
             entries: sizes.iter().copied().map(entry).collect(),
             request_id: RequestId::Unnamed,
         };

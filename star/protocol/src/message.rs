@@ -424,9 +424,26 @@ pub enum Outcome {
     Forgotten,
     /// Not done: the object references chunks that do not exist.
     Incomplete,
+    /// An increment was done, with this sum. Only a repeat has this outcome.
+    Number(i64),
+    /// Not done: the object of an increment is no 64-bit integer.
+    NotAnInteger,
+    /// Not done: the sum of an increment exceeds 64 bits.
+    Overflow,
+    /// Not done: an update needs a value that the leader cannot read.
+    Unreadable,
 }
 
 impl Outcome {
+    /// Returns what the client of a write with this outcome and condition is told, now and after a retry.
+    #[inline]
+    pub(crate) fn for_client(self, condition: Condition) -> Self {
+        match (condition, self) {
+            (Condition::Incremented(sum), Self::Written(_)) => Self::Number(sum),
+            _ => self,
+        }
+    }
+
     /// Whether the write changes nothing and is not remembered: then nobody needs it for its stamp.
     #[inline]
     pub fn is_refusal(self) -> bool {

@@ -662,8 +662,7 @@ impl<S: Store> StarNode<S> {
     }
 
     fn handle_object_request<E: Effects<Message>>(&mut self, effects: &mut E, arrived: Arrived) {
-        let Arrived { token, ref request, .. } = arrived;
-        let asker = Asker::Client(token);
+        let Arrived { asker, ref request, .. } = arrived;
         let frees_space = matches!(
             request,
             ObjectRequest::SetGuard { .. } | ObjectRequest::Feed { action: FeedAction::Acknowledge { .. }, .. }
@@ -675,13 +674,16 @@ impl<S: Store> StarNode<S> {
                 let (replica, mut cx) = self.parts(key.star(self.config.stars).0.into(), effects);
                 replica.read(&mut cx, Read { asker, key, kind });
             }
-            Ok(Step::Write(write, modified)) => {
+            Ok(Step::Write(mut write, modified)) => {
+                write.is_admitted = matches!(asker, Asker::Part { .. });
                 let (replica, mut cx) = self.parts(write.key.star(self.config.stars).0.into(), effects);
                 replica.begin(&mut cx, asker, write, allowance, modified);
             }
             Ok(Step::List(list)) => self.list(effects, list),
             Ok(Step::Wait) => {}
-            Ok(Step::Reply(response)) | Err(response) => effects.reply(token, &response, &[]),
+            Ok(Step::Reply(response)) | Err(response) => {
+                asker.answer(effects, &mut self.shared.gathers, &response, &[]);
+            }
         }
     }
 
@@ -880,11 +882,11 @@ impl<S: Store> Requests<Message> for StarNode<S> {
     fn on_object_request<E: Effects<Message>>(
         &mut self,
         effects: &mut E,
-        token: Token,
+        asker: Asker,
         request: ObjectRequest,
         value: Bytes,
     ) {
-        self.handle_object_request(effects, Arrived { at: self.shared.now, token, request, value });
+        self.handle_object_request(effects, Arrived { at: self.shared.now, asker, request, value });
     }
 
     fn status(&self) -> String {

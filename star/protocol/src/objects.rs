@@ -6,6 +6,7 @@ mod chunks;
 mod guards;
 mod requests;
 mod stamped;
+mod updates;
 mod wall_clock;
 mod write_time;
 
@@ -21,6 +22,7 @@ pub(crate) use self::{
     guards::{GuardChanges, Guards},
     requests::{Arrived, ObjectRequests, Step},
     stamped::Stamped,
+    updates::{Computed, Pending, Updates, compute, is_part_of_update},
     wall_clock::WallClock,
     write_time::WriteClock,
 };
@@ -79,11 +81,17 @@ pub enum ObjectBug {
     OnlyMembersClocks,
     /// A single server follows a jump of its clock.
     JumpFollowed,
+    /// The leader computes an update from the committed object, although a later write is stamped.
+    UpdateIgnoresUncommitted,
+    /// A leader accepts the result of an update that an earlier leader has computed.
+    OutdatedUpdateAccepted,
+    /// The leader updates an object that is due, if it cannot delete it yet.
+    DueObjectUpdated,
 }
 
 impl ObjectBug {
     /// The bugs that the simulator can plant.
-    pub const ALL: [Self; 20] = [
+    pub const ALL: [Self; 23] = [
         Self::ChunksNotChecked,
         Self::UncommittedDeleteIgnored,
         Self::UncommittedReferenceIgnored,
@@ -104,5 +112,8 @@ impl ObjectBug {
         Self::TimesNotCopied,
         Self::EarlierTimesIgnored,
         Self::OnlyMembersClocks,
+        Self::UpdateIgnoresUncommitted,
+        Self::OutdatedUpdateAccepted,
+        Self::DueObjectUpdated,
     ];
 }

@@ -61,6 +61,10 @@ pub(crate) fn encode(out: &mut Vec<u8>, stamp: &Stamp, write: Option<(&WriteHead
         Outcome::NoSpace => (3, Version(0)),
         Outcome::Forgotten => (4, Version(0)),
         Outcome::Incomplete => (5, Version(0)),
+        Outcome::Number(sum) => (6, Version(sum.cast_unsigned())),
+        Outcome::NotAnInteger => (7, Version(0)),
+        Outcome::Overflow => (8, Version(0)),
+        Outcome::Unreadable => (9, Version(0)),
     };
     let mut fixed = [0; STAMP_BYTES + HEAD_BYTES];
     fixed[0] = flag(REPEAT, stamp.repeat);
@@ -115,6 +119,10 @@ pub(crate) fn decode<'a>(bytes: &mut &'a [u8]) -> Option<Record<'a>> {
         3 => Outcome::NoSpace,
         4 => Outcome::Forgotten,
         5 => Outcome::Incomplete,
+        6 => Outcome::Number(version.0.cast_signed()),
+        7 => Outcome::NotAnInteger,
+        8 => Outcome::Overflow,
+        9 => Outcome::Unreadable,
         _ => return None,
     };
     let origin = ServerId(u16::from_le_bytes(field(fixed, 2)));
@@ -214,6 +222,10 @@ mod tests {
             Outcome::NoSpace,
             Outcome::Forgotten,
             Outcome::Incomplete,
+            Outcome::Number(-7),
+            Outcome::NotAnInteger,
+            Outcome::Overflow,
+            Outcome::Unreadable,
         ];
         let without =
             outcomes.map(|outcome| Record { stamp: stamp(outcome, outcome == Outcome::NotFound), write: None });

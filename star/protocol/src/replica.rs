@@ -9,7 +9,7 @@ use bytes::Bytes;
 use star_types::{
     ClusterState, View,
     collections::Set,
-    error::ErrorCode,
+    error::{ErrorCode, Failure, FailureKind},
     ids::{ClientId, Epoch, Incarnation, RequestId, Seq, ServerId, StarId, Version},
     key::Key,
     message::{Condition, ObjectResponse, PauseAction, ReadPart, ResponseBody, ShardPosition},
@@ -47,7 +47,10 @@ use crate::{
     message::{Body, Changes, Message, Outcome, PassOn, Remembered, Stamp, WriteHead, WriteId},
     min_copies::{self, CopyShortage},
     moved::{CopyState, DropBug, DropPolicy, DropProgress, Drops, Obstacle as DropObstacle, verify_copy},
-    objects::{Assembly, Collector, GuardChanges, Guards, ObjectBug, Stamped, WriteClock, reports_readers},
+    objects::{
+        Assembly, Collector, Computed, GuardChanges, Guards, ObjectBug, Pending, Stamped, Updates, WriteClock, compute,
+        is_part_of_update, reports_readers,
+    },
     order::Order,
     peer_batch::{Kind, Section, sections},
     propagate,
@@ -123,6 +126,7 @@ pub struct Replica {
     pub(crate) sessions: Sessions,
     collector: Collector,
     guard_changes: GuardChanges,
+    updates: Updates,
     pub(crate) write_clock: WriteClock,
 
     pub(crate) space: Space,
@@ -652,12 +656,21 @@ impl Replica {
                 let Some(has_space) = self.space.has_space(cx, &self.view, &write.head) else {
                     return self.space.ask_for_space(cx, &self.view, &self.buffer, id);
                 };
+                if is_part_of_update(cx.store, write) {
+                    return self.stamp_update(cx, id, has_space);
+                }
                 Stamp { write: id, outcome: self.decide(cx, &write.head, has_space, &mut hint), repeat: false }
             }
         };
+        self.append_stamp(cx, stamp, value_bytes, hint);
+    }
+
+    /// Appends the leader's own stamp to the order.
+    #[inline(always)]
+    fn append_stamp(&mut self, cx: &mut Context<'_, impl Io>, stamp: Stamp, value_bytes: u64, hint: Hint) {
         self.space.promise(cx, &stamp, value_bytes);
         let seq = self.order.push(stamp);
-        if let Some(write) = self.buffer.get_mut(&id) {
+        if let Some(write) = self.buffer.get_mut(&stamp.write) {
             (write.seq, write.hint) = (Some(seq), hint);
         }
         cx.shared.counters.stamped += 1;
@@ -693,6 +706,7 @@ impl Replica {
     }
 
     /// What comes of a write that is next in the order. `hint` becomes the place of its key in the store.
+    #[inline(always)]
     fn decide(&self, cx: &mut Context<'_, impl Io>, head: &WriteHead, has_space: bool, hint: &mut Hint) -> Outcome {
         let (committed, found) = cx.store.look_for(&head.key);
         let committed = committed.unwrap_or_default();
@@ -839,6 +853,92 @@ impl Replica {
                 format!("server {name} is full, and its reserve cannot spare {value_bytes} bytes. Delete objects");
             ResponseBody::error(ErrorCode::NoSpace, text)
         })
+    }
+}
+
+/// Updates. `objects/updates.rs` explains the request and the result.
+impl Replica {
+    /// Continues [`Self::stamp`] for a request or a result whose id is new.
+    #[cold]
+    fn stamp_update(&mut self, cx: &mut Context<'_, impl Io>, id: WriteId, has_space: bool) {
+        let Some(Buffered { head, .. }) = self.buffer.get(&id) else { return };
+        let head = head.clone();
+        if matches!(head.condition, Condition::Updated | Condition::Incremented(_)) {
+            self.stamp_result(cx, &head, has_space);
+        } else if !self.updates.has_result(id)
+            && let Some(outcome) = if has_space { self.begin_result(cx, &head) } else { Some(Outcome::NoSpace) }
+        {
+            cx.shared.counters.no_space += u64::from(outcome == Outcome::NoSpace);
+            self.append_stamp(cx, Stamp { write: id, outcome, repeat: false }, 0, Hint::default());
+        }
+    }
+
+    /// Starts the result of a request, or lets the request wait. Returns its outcome if it gets no result.
+    fn begin_result(&mut self, cx: &mut Context<'_, impl Io>, request: &WriteHead) -> Option<Outcome> {
+        let key = &request.key;
+        // Otherwise a counter that is always dirty would never expire.
+        if self.expire_if_due(cx, key) == Expiration::Postponed && !cx.config.has_bug(ObjectBug::DueObjectUpdated) {
+            self.updates.insert(request.id, None);
+            return None;
+        }
+        let result = match compute(cx, self.stamped(), self.buffer.get(&request.id)?) {
+            Computed::Result(result) => result,
+            Computed::Unchanged(outcome) => return Some(outcome),
+            Computed::NeedsValue if self.refuse_unreadable(cx, key).is_some() => return Some(Outcome::Unreadable),
+            Computed::NeedsValue => {
+                self.updates.insert(request.id, None);
+                return None;
+            }
+        };
+        let Operation::Set(encoding) = result.operation else { unreachable!("a result has a value") };
+        let Ok(place) = propagate::place(cx, key, encoding, &result.value, request.allowance()) else {
+            return Some(Outcome::NoSpace);
+        };
+        let base = (self.view.epoch, self.stamped().version(cx.store, key));
+        let id = WriteId { origin: cx.me(), number: cx.shared.last_write + 1 };
+        self.updates.insert(request.id, Some(Pending { result: id, base }));
+        self.originate(cx, None, result, Some(place), request.allowance(), request.modified);
+        None
+    }
+
+    /// Stamps a result, and then its request. A result that is outdated is refused, and its request is computed again.
+    fn stamp_result(&mut self, cx: &mut Context<'_, impl Io>, head: &WriteHead, has_space: bool) {
+        let found = self.updates.take_request(head.id);
+        let base = (self.view.epoch, self.stamped().version(cx.store, &head.key));
+        // The client of a request that is gone may have been told that it was not applied.
+        let current = found.filter(|(request, pending)| {
+            pending.base == base && self.is_unstamped(*request) && !self.awaits_copies(cx, *request)
+        });
+        let mut hint = Hint::default();
+        let outcome = if current.is_some() || cx.config.has_bug(ObjectBug::OutdatedUpdateAccepted) {
+            self.decide(cx, head, has_space, &mut hint)
+        } else {
+            Outcome::NoSpace
+        };
+        self.append_stamp(cx, Stamp { write: head.id, outcome, repeat: false }, head.value_bytes.into(), hint);
+        if let Some((write, _)) = current {
+            let stamp = Stamp { write, outcome: outcome.for_client(head.condition), repeat: !outcome.is_refusal() };
+            self.append_stamp(cx, stamp, 0, Hint::default());
+        } else if let Some((request, _)) = found {
+            self.updates.insert(request, None);
+        }
+    }
+
+    fn is_unstamped(&self, id: WriteId) -> bool {
+        self.buffer.get(&id).is_some_and(|write| write.seq.is_none())
+    }
+
+    /// Tries the requests again that wait for anything but their result.
+    fn continue_updates(&mut self, cx: &mut Context<'_, impl Io>) {
+        let is_waiting = |pending: Pending| {
+            pending.base.0 == self.view.epoch && self.buffer.get(&pending.result).is_some_and(|one| one.seq.is_none())
+        };
+        let requests = self.updates.take_idle(is_waiting);
+        // A new leader stamps all writes when it installs its view.
+        if self.leads() && !requests.is_empty() {
+            requests.into_iter().for_each(|id| self.stamp(cx, id));
+            self.advance(cx);
+        }
     }
 }
 
@@ -1100,7 +1200,7 @@ impl Replica {
                 }
                 self.version_floor = self.version_floor.max(head.condition.version_floor());
             }
-            self.sessions.insert(cx.now, seq, head, stamp.outcome, cx.config.sessions_max);
+            self.sessions.insert(cx.now, seq, head, stamp.outcome.for_client(head.condition), cx.config.sessions_max);
         }
         self.order.advance_ready();
         true
@@ -1226,7 +1326,7 @@ impl Replica {
             cx.store.discard(place);
         }
         if stamp.is_remembered() {
-            self.sessions.settle(seq, head, stamp.outcome, cx.config.sessions_max);
+            self.sessions.settle(seq, head, stamp.outcome.for_client(head.condition), cx.config.sessions_max);
         }
         if write.is_own {
             cx.shared.own.remove(head);
@@ -1260,6 +1360,14 @@ impl Replica {
                 let text = "the object was not written: chunks of its upload are missing, or have other sizes. The servers delete the \
                             chunks of an upload whose hold is not renewed, for example while its process is suspended. Upload it again";
                 ResponseBody::error(ErrorCode::Incomplete, text)
+            }
+            Outcome::Number(sum) => ObjectResponse::Number(sum).into(),
+            Outcome::NotAnInteger => invalid_counter("the value is not a decimal integer of 64 bits"),
+            Outcome::Overflow => invalid_counter("the sum would overflow a signed integer of 64 bits"),
+            Outcome::Unreadable => {
+                let text =
+                    "nothing was changed, because the shard's leader cannot read the present value. Write it again";
+                ResponseBody::error(ErrorCode::Damaged, text)
             }
         }
     }
@@ -1506,6 +1614,7 @@ impl Replica {
         self.answer_catch_ups(cx);
         self.value_repairs.answer_requests(cx, &self.view, keys);
         self.continue_writes(cx, keys);
+        self.continue_updates(cx);
         self.run_learner(cx, Learner::resume);
         self.continue_collection(cx);
         self.archive_if_due(cx, true);
@@ -1743,6 +1852,7 @@ impl Replica {
     /// Deletes expired objects and unreferenced chunks, and continues the reads that wait for chunks or for expiry.
     fn maintain_objects(&mut self, cx: &mut Context<'_, impl Io>) {
         self.continue_assemblies(cx);
+        self.continue_updates(cx);
         self.reads.take_postponed().into_iter().for_each(|read| self.read(cx, read));
         let was_refused = self.collector.record_shortages(cx.shared.counters.no_space);
         self.collector.review(cx.now, cx.store.catalog(self.star), cx.config.garbage_delay);
@@ -1919,6 +2029,12 @@ impl Replica {
         self.archiver = archiver;
         self.advance(cx);
     }
+}
+
+#[cold]
+fn invalid_counter(reason: &str) -> ResponseBody {
+    let text = format!("nothing was changed, because {reason}. Set the key to another number, or delete it");
+    ResponseBody::Error(Failure::new(ErrorCode::BadRequest, text).with_kind(FailureKind::InvalidCounter))
 }
 
 /// Logs a committed write whose head does not tell its size, its S3 entry or its time.

@@ -14,7 +14,9 @@ use pyo3::{
     prelude::*,
     types::{PyDict, PyMapping},
 };
-use star_client::{ClientError, ContentLabel, Credentials, ObjectRef, Options, SharedObject, StarClient, Transport};
+use star_client::{
+    ClientError, Condition, ContentLabel, Credentials, ObjectRef, Options, SharedObject, StarClient, Transport,
+};
 use star_core::{Version, network::address, object::ByteRange};
 
 use crate::{
@@ -24,9 +26,10 @@ use crate::{
     errors::{Raised, conflict, raise, written_version},
     feed::{self, Feed, FeedInfo},
     info::ObjectInfo,
+    lock::Lock,
     mirror::{Mirror, Mirrors},
     object::{Object, lock},
-    options::{condition, duration, write_options},
+    options::{condition, duration, expiry, time_limit, time_span, write_options},
     parts,
     room::Room,
     set_many::set_many,
@@ -39,7 +42,7 @@ use crate::{
 /// Smaller objects are copied: that is as fast as pinning them, and a process can pin only 896 objects.
 const IN_PLACE_FROM_BYTES: usize = 4096;
 /// The number of keys per list request.
-const PAGE_KEYS: u32 = 1000;
+const PAGE_KEYS: u64 = 1000;
 
 /// The native base class of `starstore.Client`. Use `starstore.connect` to create a client.
 #[pyclass(frozen, subclass, module = "starstore._native")]
@@ -135,8 +138,12 @@ impl Client {
         key_file: Option<PathBuf>,
         cache: Option<&Cache>,
     ) -> PyResult<Self> {
-        let addresses: Vec<_> =
-            strings(addresses)?.into_iter().map(|text| parse_address(&text)).collect::<PyResult<_>>()?;
+        let lists = strings(addresses)?;
+        let addresses: Vec<_> = lists
+            .iter()
+            .flat_map(|list| list.split(','))
+            .map(|text| parse_address(text.trim()))
+            .collect::<PyResult<_>>()?;
         let transport = match transport {
             "auto" => Transport::Auto,
             "tcp" => Transport::Tcp,
@@ -358,17 +365,78 @@ impl Client {
 
     /// Writes each object on its own, and returns the version of each key. An invalid key is refused before any write.
     /// After another exception some may have been written.
-    fn set_many(&self, py: Python<'_>, objects: &Bound<'_, PyMapping>) -> PyResult<Py<PyAny>> {
+    #[pyo3(signature = (objects, **options))]
+    fn set_many(
+        &self,
+        py: Python<'_>,
+        objects: &Bound<'_, PyMapping>,
+        options: Option<&Bound<'_, PyDict>>,
+    ) -> PyResult<Py<PyAny>> {
+        let (options, Condition::Always) = write_options(options)? else {
+            return Err(PyValueError::new_err("set_many takes no condition: call set for each key"));
+        };
         let items = objects.items()?.into_iter().map(|item| item.extract::<(String, Bound<'_, PyAny>)>());
         let convert = |(key, value): (String, Bound<'_, PyAny>)| Ok((key, Part::of(&value)?.into_bytes()));
         let objects: Arc<[(String, Bytes)]> = items.map(|item| convert(item?)).collect::<PyResult<_>>()?;
-        self.run(py, async move |client| set_many(client, objects).await.map_err(Raised::from))
+        self.run(py, async move |client| set_many(client, objects, options).await.map_err(Raised::from))
+    }
+
+    /// Deletes the objects of `keys` in batches, and returns how many there were.
+    fn delete_many(&self, py: Python<'_>, keys: &Bound<'_, PyAny>) -> PyResult<Py<PyAny>> {
+        let keys = strings(keys)?;
+        self.run(py, async move |client| Ok(client.delete_many(&keys).await?))
+    }
+
+    /// Adds `by` to a counter, and returns the sum. `ttl` is the lifetime of a new one.
+    #[pyo3(signature = (key, by=1, *, ttl=None))]
+    fn increment(&self, py: Python<'_>, key: String, by: i64, ttl: Option<&Bound<'_, PyAny>>) -> PyResult<Py<PyAny>> {
+        let ttl = ttl.map(|ttl| time_span("ttl", ttl)).transpose()?;
+        self.run(py, async move |client| Ok(client.increment(&key, by, ttl).await?))
+    }
+
+    /// Gives an object another lifetime. Returns its new version, or `None` if the key has no object.
+    #[pyo3(signature = (key, ttl, *, if_version=None))]
+    fn expire(&self, key: String, ttl: &Bound<'_, PyAny>, if_version: Option<u64>) -> PyResult<Py<PyAny>> {
+        let expiry = expiry(ttl)?;
+        let condition = condition(if_version, false)?;
+        self.run(ttl.py(), async move |client| {
+            let outcome = client.expire(&key, expiry, condition).await?;
+            Ok(outcome.map(|outcome| written_version(&key, outcome)).transpose()?)
+        })
+    }
+
+    /// Takes a lock, or raises `TimeoutError`.
+    fn _lock(
+        &self,
+        py: Python<'_>,
+        key: String,
+        ttl: Option<&Bound<'_, PyAny>>,
+        timeout: Option<&Bound<'_, PyAny>>,
+    ) -> PyResult<Py<PyAny>> {
+        let ttl = ttl.map_or(Ok(star_client::Lock::DEFAULT_TTL), |ttl| time_span("ttl", ttl))?;
+        let times = (ttl, time_limit("timeout", timeout)?);
+        let connection = self.open(py)?;
+        let closed = self.closed.clone();
+        self.run(py, |client| Lock::acquire((client, connection), key, times, closed))
+    }
+
+    /// Returns whether a lock is lost within `timeout`.
+    fn _await_loss(&self, py: Python<'_>, lock: &Lock, timeout: Option<&Bound<'_, PyAny>>) -> PyResult<Py<PyAny>> {
+        let work = lock.loss(time_limit("timeout", timeout)?)?;
+        self.run(py, |_| work)
+    }
+
+    /// Releases a lock, and returns whether it was held until now.
+    fn _unlock(&self, py: Python<'_>, lock: &Lock) -> PyResult<Py<PyAny>> {
+        let work = lock.releasing();
+        self.run(py, |_| work)
     }
 
     /// Returns up to 1000 keys that start with `prefix` and sort after `after`, and whether more may follow.
-    fn page(&self, py: Python<'_>, prefix: String, after: Option<String>) -> PyResult<Py<PyAny>> {
+    #[pyo3(signature = (prefix, after, limit=u64::MAX))]
+    fn page(&self, py: Python<'_>, prefix: String, after: Option<String>, limit: u64) -> PyResult<Py<PyAny>> {
         self.run(py, async move |client| {
-            let page = client.list(&prefix, after.as_deref(), PAGE_KEYS).await?;
+            let page = client.list(&prefix, after.as_deref(), limit.min(PAGE_KEYS) as u32).await?;
             Ok((page.keys, page.more))
         })
     }
@@ -380,9 +448,10 @@ impl Client {
         prefix: String,
         delimiter: String,
         after: Option<String>,
+        limit: u64,
     ) -> PyResult<Py<PyAny>> {
         self.run(py, async move |client| {
-            let page = client.scan(&prefix, &delimiter, after.as_deref(), PAGE_KEYS).await?;
+            let page = client.scan(&prefix, &delimiter, after.as_deref(), limit.min(PAGE_KEYS) as u32).await?;
             let entries = page.entries.into_iter().map(|entry| ObjectInfo::new(entry.key, entry.object));
             Ok((entries.collect::<Vec<_>>(), page.more))
         })

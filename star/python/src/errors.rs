@@ -2,11 +2,12 @@
 
 use pyo3::{exceptions::PyRuntimeError, import_exception, prelude::*};
 use star_client::{CasOutcome, ClientError};
-use star_core::{ErrorCode, Version, network::NetworkError};
+use star_core::{ErrorCode, FailureKind, Version, network::NetworkError};
 
 import_exception!(starstore.errors, AccessDeniedError);
 import_exception!(starstore.errors, ConflictError);
 import_exception!(starstore.errors, DamagedError);
+import_exception!(starstore.errors, FormatError);
 import_exception!(starstore.errors, ReplacedError);
 import_exception!(starstore.errors, StarError);
 import_exception!(starstore.errors, StoreFullError);
@@ -33,6 +34,7 @@ pub(crate) fn raise(error: &ClientError) -> PyErr {
     let text = error.to_string();
     match error {
         ClientError::Refused(failure) if failure.is_access_denied() => AccessDeniedError::new_err(text),
+        ClientError::Refused(failure) if failure.kind == FailureKind::InvalidCounter => FormatError::new_err(text),
         ClientError::Refused(failure) => match failure.code {
             ErrorCode::NoSpace => StoreFullError::new_err(text),
             ErrorCode::TooLarge => TooLargeError::new_err(text),

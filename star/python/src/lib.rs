@@ -16,6 +16,7 @@ mod errors;
 mod event;
 mod feed;
 mod info;
+mod lock;
 mod mirror;
 mod models;
 mod object;
@@ -40,7 +41,7 @@ mod _native {
     #[pymodule_export]
     use super::{
         cache::Cache, cache::Folder, client::Client, completions::Completions, draft::Draft, event::Event,
-        fast_checksum, feed::Feed, info::ObjectInfo, mirror::Mirror, models::infer, models::load_model,
+        fast_checksum, feed::Feed, info::ObjectInfo, lock::Lock, mirror::Mirror, models::infer, models::load_model,
         models::push_model, models::unload_model, object::Object, room::Room, watch::Watch, writer::Writer,
     };
 }

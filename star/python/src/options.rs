@@ -8,7 +8,7 @@ use std::{
 use pyo3::{
     exceptions::{PyTypeError, PyValueError},
     prelude::*,
-    types::{PyDict, PyMapping},
+    types::{PyDateTime, PyDelta, PyDict, PyMapping},
 };
 use star_client::WriteOptions;
 use star_core::{Version, message::Condition, object::Expiry};
@@ -17,6 +17,27 @@ use star_core::{Version, message::Condition, object::Expiry};
 pub(crate) fn duration(name: &str, seconds: f64) -> PyResult<Duration> {
     Duration::try_from_secs_f64(seconds)
         .map_err(|_| PyValueError::new_err(format!("{name} must be a finite number of seconds >= 0, not {seconds}")))
+}
+
+/// Converts an argument that is a number of seconds or a `timedelta`.
+pub(crate) fn time_span(name: &str, value: &Bound<'_, PyAny>) -> PyResult<Duration> {
+    if value.is_instance_of::<PyDelta>() { value.extract() } else { duration(name, value.extract()?) }
+}
+
+/// Like [`time_span`], where `None` means no limit.
+pub(crate) fn time_limit(name: &str, value: Option<&Bound<'_, PyAny>>) -> PyResult<Duration> {
+    value.map_or(Ok(Duration::MAX), |value| time_span(name, value))
+}
+
+/// Converts the argument of `expire`: a time span, a `datetime`, or `None` for never.
+pub(crate) fn expiry(value: &Bound<'_, PyAny>) -> PyResult<Expiry> {
+    if value.is_none() {
+        Ok(Expiry::Never)
+    } else if value.is_instance_of::<PyDateTime>() {
+        expiry_at(value)
+    } else {
+        time_span("ttl", value).map(Expiry::after)
+    }
 }
 
 /// Converts the keyword arguments of a conditional write.
@@ -44,11 +65,13 @@ pub(crate) fn write_options(arguments: Option<&Bound<'_, PyDict>>) -> PyResult<(
                 return Err(PyValueError::new_err("give ttl or expires, not both"));
             }
             "expires" => options.expiry = expiry_at(&value)?,
-            "ttl" => options = options.ttl(duration("ttl", value.extract()?)?),
+            "ttl" => options = options.ttl(time_span("ttl", &value)?),
+            "keep" if value.extract()? => options = options.keep(),
+            "keep" => {}
             "metadata" => options.attributes.metadata = metadata(&value)?,
             other => {
                 return Err(PyTypeError::new_err(format!(
-                    "unexpected keyword argument {other:?}: a write takes if_version, if_absent, ttl, expires, content_type and metadata"
+                    "unexpected keyword argument {other:?}: a write takes if_version, if_absent, ttl, expires, content_type, metadata and keep"
                 )));
             }
         }

@@ -38,7 +38,11 @@ impl<'py> IntoPyObject<'py> for Versions {
 }
 
 /// Checks the keys, and then writes each object on its own. After a later error some may have been written.
-pub(crate) async fn set_many(client: StarClient, objects: Arc<[(String, Bytes)]>) -> Result<Versions, ClientError> {
+pub(crate) async fn set_many(
+    client: StarClient,
+    objects: Arc<[(String, Bytes)]>,
+    options: WriteOptions,
+) -> Result<Versions, ClientError> {
     client.check_keys(&objects.iter().map(|(key, _)| key.as_str()).collect::<Vec<_>>()).await?;
     let mut versions = vec![Version(0); objects.len()];
     let mut next = 0;
@@ -50,9 +54,10 @@ pub(crate) async fn set_many(client: StarClient, objects: Arc<[(String, Bytes)]>
             next = range.end;
             let client = client.clone();
             let objects = Arc::clone(&objects);
+            let options = options.clone();
             in_flight.spawn(async move {
                 let began = Clock.now();
-                let written = write_batch(&client, &objects[range.clone()]).await;
+                let written = write_batch(&client, &objects[range.clone()], options).await;
                 (range, written, Clock.now().since(began))
             });
         }
@@ -74,14 +79,16 @@ fn next_batch(objects: &[(String, Bytes)], first: usize) -> Range<usize> {
     first..first + count.max(1)
 }
 
-async fn write_batch(client: &StarClient, objects: &[(String, Bytes)]) -> Result<Vec<Version>, ClientError> {
+async fn write_batch(
+    client: &StarClient,
+    objects: &[(String, Bytes)],
+    options: WriteOptions,
+) -> Result<Vec<Version>, ClientError> {
     if let [(key, value)] = objects {
-        return match write(client, key, vec![Part::Owned(value.clone())], (WriteOptions::default(), Condition::Always))
-            .await?
-        {
+        return match write(client, key, vec![Part::Owned(value.clone())], (options, Condition::Always)).await? {
             CasOutcome::Written(version) | CasOutcome::Conflict(version) => Ok(vec![version]),
         };
     }
     let objects: Vec<_> = objects.iter().map(|(key, value)| (key.as_str(), value.clone())).collect();
-    client.set_many(&objects).await
+    client.put_many(&objects, options).await
 }

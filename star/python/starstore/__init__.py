@@ -9,13 +9,14 @@ b'hello'
 
 from __future__ import annotations
 
-from ._native import Cache, Draft, Event, Feed, Object, ObjectInfo, Room, Watch, Writer
+from ._native import Cache, Draft, Event, Feed, Lock, Object, ObjectInfo, Room, Watch, Writer
 from .client import Client, connect
 from .errors import (
     AccessDeniedError,
     ConflictError,
     DamagedError,
     FormatError,
+    LockLostError,
     ModelError,
     NotInPlaceError,
     ReplacedError,
@@ -39,6 +40,8 @@ __all__ = [
     "Feed",
     "FeedInfo",
     "FormatError",
+    "Lock",
+    "LockLostError",
     "Mirror",
     "ModelError",
     "NotInPlaceError",

@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 from typing_extensions import Buffer
 
 from .feeds import FeedInfo
-from .options import WriteOptions
+from .options import ObjectOptions, TimeSpan, WriteOptions
 
 _T = TypeVar("_T")
 # Before Python 3.12 numpy's types do not declare arrays as buffers.
@@ -65,12 +65,28 @@ class Client:
         """
     def get_many(self, keys: list[str]) -> list[Object | None]:
         """Returns copies of the objects of `keys` in order, with `None` for a missing key. Faster than `get` calls."""
-    def set_many(self, objects: Mapping[str, _Value]) -> dict[str, int]:
+    def set_many(self, objects: Mapping[str, _Value], **options: Unpack[ObjectOptions]) -> dict[str, int]:
         """Writes many objects in batches, and returns the version of each key. Faster than `set` for small values.
 
         This is not a transaction. After an exception some of the objects may have been written.
         """
-    def page(self, prefix: str, after: str | None) -> tuple[list[str], bool]:
+    def delete_many(self, keys: Iterable[str]) -> int:
+        """Deletes the objects of `keys` in batches, not as a transaction, and returns how many there were."""
+    def increment(self, key: str, by: int = 1, *, ttl: TimeSpan | None = None) -> int:
+        """Adds `by` to the decimal integer that `key` holds, in one atomic step, and returns the sum.
+
+        A key without an object counts as 0, and gets the lifetime `ttl`. An existing object keeps its own.
+        Raises `FormatError` if the value is no integer, or if the sum exceeds 64 bits.
+        """
+    def expire(self, key: str, ttl: TimeSpan | datetime | None, *, if_version: int | None = None) -> int | None:
+        """Deletes the object after `ttl`, at a `datetime`, or with `None` never. It keeps its value and attributes.
+
+        Returns its new version, or `None` if the key has no object.
+        """
+    def _lock(self, key: str, ttl: TimeSpan | None, timeout: TimeSpan | None) -> Lock: ...
+    def _await_loss(self, lock: Lock, timeout: TimeSpan | None) -> bool: ...
+    def _unlock(self, lock: Lock) -> bool: ...
+    def page(self, prefix: str, after: str | None, limit: int = ...) -> tuple[list[str], bool]:
         """Returns up to 1000 keys that start with `prefix` and sort after `after`, and whether more may follow."""
     def create(self, key: str, size: int) -> Room:
         """Allocates a write buffer of `size` bytes for `key`. Fill it, then seal it."""
@@ -119,11 +135,27 @@ class Client:
     def _acknowledge(self, feed: Feed, cursor: str | None) -> object: ...
     def _mirror(self, prefix: str) -> Mirror: ...
     def _await_change(self, mirror: Mirror, timeout: float | None) -> object: ...
-    def _scan_page(self, prefix: str, delimiter: str, after: str | None) -> tuple[list[ObjectInfo], bool]: ...
+    def _scan_page(
+        self, prefix: str, delimiter: str, after: str | None, limit: int
+    ) -> tuple[list[ObjectInfo], bool]: ...
     def __contains__(self, key: str, /) -> bool: ...
     def __getitem__(self, key: str, /) -> Object: ...
     def __setitem__(self, key: str, value: _Value, /) -> None: ...
     def __delitem__(self, key: str, /) -> None: ...
+
+@final
+class Lock:
+    """A lock that this process has taken. `Client.lock` returns it."""
+
+    @property
+    def token(self) -> int:
+        """The fencing token. Each holder of a lock has a higher one than all before it."""
+    @property
+    def held(self) -> bool:
+        """Whether the lock is still held. Once this is false, it stays so."""
+    def wait_lost(self, timeout: TimeSpan | None = None) -> bool:
+        """Waits up to `timeout` until the lock is no longer held, and returns whether that has happened."""
+    def _release(self) -> bool: ...
 
 @final
 class Object:

@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
+from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Any, TypeVar, Unpack
 from weakref import WeakKeyDictionary
 
@@ -19,10 +20,14 @@ from .client import CacheOption, Client, Transport
 from .client import connect as connect_blocking
 from .event_loop import Operations
 from .feeds import FeedInfo
+from .locks import AsyncLock, check_held
 from .mirror import AsyncMirror
-from .options import WriteOptions
+from .options import ObjectOptions, TimeSpan, WriteOptions
+from .paging import Position
 
 if TYPE_CHECKING:
+    from datetime import datetime
+
     from numpy.typing import DTypeLike, NDArray
     from typing_extensions import Buffer
 
@@ -116,9 +121,36 @@ class AsyncClient:
         """Stores the concatenation of `parts` like `set`, without joining them in memory first."""
         return await self._start(lambda client: client.set_parts(key, parts, **options))
 
-    async def set_many(self, objects: Mapping[str, Buffer]) -> dict[str, int]:
+    async def set_many(self, objects: Mapping[str, Buffer], **options: Unpack[ObjectOptions]) -> dict[str, int]:
         """Writes many objects, not as a transaction, and returns the version of each key."""
-        return await self._start(lambda client: client.set_many(objects))
+        return await self._start(lambda client: client.set_many(objects, **options))
+
+    async def increment(self, key: str, by: int = 1, *, ttl: TimeSpan | None = None) -> int:
+        """Adds `by` to a counter, and returns the sum. See `starstore.Client.increment`."""
+        return await self._start(lambda client: client.increment(key, by, ttl=ttl))
+
+    async def expire(self, key: str, ttl: TimeSpan | datetime | None, *, if_version: int | None = None) -> int | None:
+        """Gives an object another lifetime. See `starstore.Client.expire`."""
+        return await self._start(lambda client: client.expire(key, ttl, if_version=if_version))
+
+    @asynccontextmanager
+    async def lock(
+        self, key: str, *, ttl: TimeSpan | None = None, timeout: TimeSpan | None = None
+    ) -> AsyncIterator[AsyncLock]:
+        """Holds `key` as a lock during an `async with` block. See `starstore.Client.lock`."""
+        lock = await self._start(lambda client: client._lock(key, ttl, timeout))
+        try:
+            yield AsyncLock(lock, self._start)
+        finally:
+            if self._has_ended():
+                was_held = await asyncio.to_thread(lock._release)
+            else:
+                was_held = await self._start(lambda client: client._unlock(lock))
+        check_held(key, was_held=was_held)
+
+    async def delete_many(self, keys: Iterable[str]) -> int:
+        """Deletes the objects of `keys`, not as a transaction, and returns how many there were."""
+        return await self._start(lambda client: client.delete_many(keys))
 
     async def delete(self, key: str, *, if_version: int | None = None) -> bool:
         """Deletes the object of `key`, and returns whether there was one. See `starstore.Client.delete`."""
@@ -128,26 +160,28 @@ class AsyncClient:
         """Deletes the objects below `prefix`, one by one, and returns their number. An empty one needs `all=True`."""
         return await self._start(lambda client: client.delete_prefix(prefix, all=all))
 
-    async def keys(self, prefix: str = "") -> list[str]:
-        """Returns the keys that start with `prefix`, in order."""
+    async def keys(self, prefix: str = "", *, after: str | None = None, limit: int | None = None) -> list[str]:
+        """Returns up to `limit` keys that start with `prefix` and sort after `after`, in order."""
         keys: list[str] = []
-        while True:
-            page, more = await self._start(lambda client: client.page(prefix, keys[-1] if keys else None))
+        position = Position(after, limit)
+        while position.left:
+            page, more = await self._start(lambda client: client.page(prefix, position.after, position.left))
+            position.advance(len(page), page[-1] if page else None, more=more)
             keys.extend(page)
-            if not (more and page):
-                return keys
+        return keys
 
-    async def scan(self, prefix: str = "", delimiter: str = "") -> AsyncIterator[ObjectInfo]:
+    async def scan(
+        self, prefix: str = "", delimiter: str = "", *, after: str | None = None, limit: int | None = None
+    ) -> AsyncIterator[ObjectInfo]:
         """Yields the descriptions of the objects whose keys start with `prefix`. See `starstore.Client.scan`."""
-
-        def page_after(after: str | None) -> asyncio.Future[tuple[list[ObjectInfo], bool]]:
-            return self._start(lambda client: client._scan_page(prefix, delimiter, after))
-
-        page, more = await page_after(None)
-        while page:
+        position = Position(after, limit)
+        while position.left:
+            page, more = await self._start(
+                lambda client: client._scan_page(prefix, delimiter, position.after, position.left)
+            )
+            position.advance(len(page), page[-1].key if page else None, more=more)
             for entry in page:
                 yield entry
-            page, more = await page_after(page[-1].key) if more else ([], False)
 
     async def get_array(
         self,

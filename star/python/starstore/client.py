@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Literal, Unpack
 
 from . import _native, arrays, objects
 from .errors import NotInPlaceError
+from .locks import check_held
 from .mirror import Mirror
-from .options import WriteOptions
+from .options import TimeSpan, WriteOptions
+from .paging import Position
 
 if TYPE_CHECKING:
     from types import TracebackType
@@ -74,22 +77,40 @@ class Client(_native.Client):
     def __iter__(self) -> Iterator[str]:
         return self.keys()
 
-    def keys(self, prefix: str = "") -> Iterator[str]:
-        """Yields the keys that start with `prefix`, in order. They are fetched 1000 at a time."""
-        page, more = self.page(prefix, None)
-        while page:
+    def keys(self, prefix: str = "", *, after: str | None = None, limit: int | None = None) -> Iterator[str]:
+        """Yields up to `limit` keys that start with `prefix` and sort after `after`, in order, 1000 at a time."""
+        position = Position(after, limit)
+        while position.left:
+            page, more = self.page(prefix, position.after, position.left)
+            position.advance(len(page), page[-1] if page else None, more=more)
             yield from page
-            page, more = self.page(prefix, page[-1]) if more else ([], False)
 
-    def scan(self, prefix: str = "", delimiter: str = "") -> Iterator[_native.ObjectInfo]:
-        """Yields the descriptions of the objects whose keys start with `prefix`, in order, without their values.
+    def scan(
+        self, prefix: str = "", delimiter: str = "", *, after: str | None = None, limit: int | None = None
+    ) -> Iterator[_native.ObjectInfo]:
+        """Like `keys`, but yields the descriptions of the objects, without their values.
 
         Keys that contain `delimiter` after the prefix are combined, as in a folder, into one entry with `is_prefix`.
         """
-        page, more = self._scan_page(prefix, delimiter, None)
-        while page:
+        position = Position(after, limit)
+        while position.left:
+            page, more = self._scan_page(prefix, delimiter, position.after, position.left)
+            position.advance(len(page), page[-1].key if page else None, more=more)
             yield from page
-            page, more = self._scan_page(prefix, delimiter, page[-1].key) if more else ([], False)
+
+    @contextmanager
+    def lock(self, key: str, *, ttl: TimeSpan | None = None, timeout: TimeSpan | None = None) -> Iterator[_native.Lock]:
+        """Holds `key` as a lock during a `with` block, and renews it. Raises `TimeoutError` after `timeout`.
+
+        If this process dies, the lock is free again after `ttl`, by default 15 seconds. If it was lost during the
+        block, the end of the block raises `LockLostError`.
+        """
+        lock = self._lock(key, ttl, timeout)
+        try:
+            yield lock
+        finally:
+            was_held = lock._release()
+        check_held(key, was_held=was_held)
 
     def mirror(self, prefix: str = "") -> Mirror:
         """Loads the objects under `prefix` into a read-only mapping that stays current."""

@@ -42,6 +42,10 @@ class ConflictError(StarError):
         return f"{self.key!r} {found}: read it again, then decide whether to write"
 
 
+class LockLostError(StarError):
+    """A lock has ended before its `with` block, so another process may have held it meanwhile."""
+
+
 class ReplacedError(StarError):
     """The object was overwritten or deleted, so the requested version cannot be read. Read the key again."""
 
@@ -59,7 +63,7 @@ class NotInPlaceError(StarError):
 
 
 class FormatError(StarError, ValueError):
-    """The object does not have the format that the read expects."""
+    """The object does not have the format that the call expects, or a counter would overflow."""
 
 
 class FileConflictError(ConflictError, FileExistsError):

@@ -18,7 +18,7 @@ PAGE = Path(os.environ.get("STAR_EXAMPLES", Path(__file__).parents[3] / "docs" /
 LARGE_LIBRARIES = {"dask", "torch", "transformers", "zarr"}
 EXAMPLES = [
     (f"{page.stem} {number}", program)
-    for page in [*sorted(PAGE.parent.glob("python*.md")), PAGE.with_name("cache.md")]
+    for page in [*sorted(PAGE.parent.glob("python*.md")), PAGE.with_name("cache.md"), PAGE.with_name("recipes.md")]
     for number, program in enumerate(re.findall(r"^```python\n(.*?)^```", page.read_text(), re.MULTILINE | re.DOTALL))
 ]
 README = (PAGE.parents[2] / "README.md").read_text().partition("\n## Models\n")[2]

@@ -136,7 +136,8 @@ def test_the_listed_end_of_a_run_selects_it(site: Site) -> None:
     row = site.gateway.star("repo", "list").splitlines()[-1]
     ended = re.findall(r"\d{4}-\d\d-\d\dT[\d:]+Z", row)[1]
     wait_until(lambda: attempt(site.gateway, "repo", "objects", "--at", ended).returncode == 0)
-    assert f"using run {site.runs[1]['run']} of {ended}" in attempt(site.gateway, "repo", "objects", "--at", ended).stderr
+    listed = attempt(site.gateway, "repo", "objects", "--at", ended)
+    assert f"using run {site.runs[1]['run']} of {ended}" in listed.stderr
 
 
 @pytest.mark.usefixtures("site")

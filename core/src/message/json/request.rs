@@ -23,8 +23,8 @@ use crate::{
     ids::{RequestId, StarId, Version},
     key::Key,
     message::{
-        Asked, Condition, Cursor, Fault, FeedAction, FeedConfig, FeedName, ListRequest, Local, ObjectRequest, ReadPart,
-        Request, RequestBody, SetEntry, WatchRequest, WriteOptions,
+        Asked, BatchAction, Condition, Cursor, Fault, FeedAction, FeedConfig, FeedName, ListRequest, Local,
+        ObjectRequest, ReadPart, Request, RequestBody, SetEntry, WatchRequest, WriteOptions,
     },
     object::{Attributes, ByteRange, Expiry, Run, RunId},
     store::Encoding,
@@ -38,7 +38,7 @@ const WAIT_MS_DEFAULT: u32 = 1000;
 
 /// What a client may ask for.
 const TYPES: &str = "SET, GET, DELETE, CAS, LIST, STATUS, CREATE, SEAL, ABORT, CAPACITY, WATCH, FAIL_LINK, FIX_LINK, \
-                     FAIL_PROCESS, PUT, STAT, READ, SCAN, DELETE_PREFIX, HOLD, PUT_CHUNK, CREATE_FEED, \
+                     FAIL_PROCESS, PUT, INCREMENT, EXPIRE, STAT, READ, SCAN, DELETE_PREFIX, HOLD, PUT_CHUNK, CREATE_FEED, \
                      DELETE_FEED, ACK_FEED, LIST_FEEDS, AUTH";
 
 /// What servers say to one another; known here only to explain themselves.
@@ -76,8 +76,12 @@ fn applied_fields(kind: &str) -> Option<&'static [&'static str]> {
             "upload",
             "size",
             "chunk_size",
+            "keep",
+            "entries",
         ],
-        "DELETE" => &["type", "key", "request_id", "if_version", "if_absent"],
+        "INCREMENT" => &["type", "key", "by", "ttl_ms", "request_id"],
+        "EXPIRE" => &["type", "key", "ttl_ms", "never", "if_version", "request_id"],
+        "DELETE" => &["type", "key", "request_id", "if_version", "if_absent", "keys"],
         "STAT" => &["type", "key", "if_version", "request_id"],
         "READ" => &["type", "key", "if_version", "offset", "length", "last", "request_id"],
         "LIST" => &["type", "prefix", "after", "limit", "stars", "request_id"],
@@ -146,7 +150,7 @@ fn request(kind: &str, fields: &Fields<'_>) -> Result<Request, Failure> {
     let key = || key_field("key", fields.get("key"));
     match kind {
         "GET" => fields.read(),
-        "SET" if fields.get("entries").is_some() => fields.set_many(),
+        "SET" if fields.get("entries").is_some() => fields.set_many(BatchAction::Set),
         "SET" => fields.set(fields.condition()?),
         "CAS" => match fields.condition()? {
             Condition::Always => {
@@ -159,6 +163,19 @@ fn request(kind: &str, fields: &Fields<'_>) -> Result<Request, Failure> {
         "SCAN" => fields.list(Some(optional_text("delimiter", fields.get("delimiter"))?.unwrap_or_default())),
         "STATUS" => Ok(RequestBody::Status.into()),
         "PUT" => put(fields),
+        "INCREMENT" => {
+            let by = |raw: &RawValue| raw.get().parse().map_err(|_| wrong("by", "a whole number of 64 bits", raw));
+            let mut options = write_options(fields)?;
+            options.encoding = Encoding::Json;
+            Ok(ObjectRequest::increment(key()?, fields.get("by").map_or(Ok(1), by)?, options, fields.request_id()?))
+        }
+        "EXPIRE" => {
+            let expiry = write_options(fields)?.expiry;
+            if flag("never", fields.get("never"))? != (expiry == Expiry::Never) {
+                return Err(bad(r#"an EXPIRE needs either "ttl_ms" or "never": true"#));
+            }
+            Ok(ObjectRequest::expire(key()?, expiry, fields.condition()?, fields.request_id()?))
+        }
         "PUT_CHUNK" => {
             let (Encoding::Raw, value) = value_field(fields.get("value"), fields.get("value_b64"))? else {
                 return Err(bad(r#"a chunk needs "value_b64", or a string as "value""#));
@@ -217,7 +234,7 @@ fn cursor_field(name: &str, raw: &RawValue) -> Result<Cursor, Failure> {
     cursor.ok_or_else(|| wrong(name, "the whole \"next\" of an earlier WATCH", raw))
 }
 
-fn put(fields: &Fields<'_>) -> Result<Request, Failure> {
+fn write_options(fields: &Fields<'_>) -> Result<WriteOptions, Failure> {
     let mut options = WriteOptions::default();
     options.attributes.content_type = optional_text("content_type", fields.get("content_type"))?.map(String::from);
     if let Some(raw) = fields.get("metadata") {
@@ -231,14 +248,22 @@ fn put(fields: &Fields<'_>) -> Result<Request, Failure> {
         }
         ttl => ttl.map_or(Expiry::Never, Expiry::AfterMs),
     };
+    Ok(if flag("keep", fields.get("keep"))? { options.keep() } else { options })
+}
+
+fn put(fields: &Fields<'_>) -> Result<Request, Failure> {
+    let mut options = write_options(fields)?;
     let (runs, value) = if fields.get("upload").is_none() {
         if fields.get("size").or(fields.get("chunk_size")).is_some() {
             return Err(bad(r#"a PUT takes "size" and "chunk_size" only with an "upload""#));
         }
+        if fields.get("entries").is_some() {
+            return fields.set_many(BatchAction::Put(Box::new(options)));
+        }
         let (encoding, value) = value_field(fields.get("value"), fields.get("value_b64"))?;
         options.encoding = encoding;
         (Vec::new(), value.into_owned().into())
-    } else if fields.get("value").is_some() || fields.get("value_b64").is_some() {
+    } else if ["value", "value_b64", "entries"].iter().any(|name| fields.get(name).is_some()) {
         return Err(bad(r#"a PUT takes a value or an "upload", not both"#));
     } else {
         let size = required_number("size", fields.get("size"))?;
@@ -281,11 +306,7 @@ impl<'a> Fields<'a> {
     fn read(&self) -> Result<Request, Failure> {
         match (self.get("key"), self.get("keys")) {
             (Some(_), Some(_)) => Err(bad(r#"a GET takes "key" or "keys", not both"#)),
-            (None, Some(keys)) => {
-                let keys: Vec<&RawValue> = list_field("keys", keys)?;
-                let keys = keys.into_iter().map(|key| key_field("keys", Some(key))).collect::<Result<_, _>>()?;
-                Ok(RequestBody::GetMany { keys }.into())
-            }
+            (None, Some(keys)) => Ok(RequestBody::GetMany { keys: keys_field(keys)? }.into()),
             (key, None) => Ok(RequestBody::Get { key: key_field("key", key)? }.into()),
         }
     }
@@ -300,9 +321,9 @@ impl<'a> Fields<'a> {
         })
     }
 
-    fn set_many(&self) -> Result<Request, Failure> {
+    fn set_many(&self, action: BatchAction) -> Result<Request, Failure> {
         if self.get("key").is_some() || self.get("value").is_some() || self.get("value_b64").is_some() {
-            return Err(bad(r#"a SET takes "key" and a value, or "entries", not both"#));
+            return Err(bad(r#"a write takes "key" and a value, or "entries", not both"#));
         }
         let parts: Vec<Fields<'_>> = list_field("entries", self.get("entries").ok_or_else(|| missing("entries"))?)?;
         let mut entries = Vec::with_capacity(parts.len());
@@ -321,15 +342,24 @@ impl<'a> Fields<'a> {
             entries.push(SetEntry { key, encoding, value_bytes, born: 0 });
         }
         let request_id = self.request_id()?;
-        Ok(Request { body: RequestBody::SetMany { entries, request_id }, value: Bytes::from(values) })
+        Ok(Request { body: RequestBody::SetMany { entries, request_id, action }, value: Bytes::from(values) })
     }
 
     fn refuse_condition(&self) -> Result<(), Failure> {
-        let text = r#"a SET of "entries" takes no condition ("if_version", "if_absent"): send one CAS for each key"#;
+        let text = r#"a batch takes no condition ("if_version", "if_absent"): send one CAS for each key"#;
         if self.condition()? == Condition::Always { Ok(()) } else { Err(bad(text)) }
     }
 
     fn delete(&self) -> Result<Request, Failure> {
+        if let Some(keys) = self.get("keys") {
+            if self.get("key").is_some() {
+                return Err(bad(r#"a DELETE takes "key" or "keys", not both"#));
+            }
+            self.refuse_condition()?;
+            let entries = keys_field(keys)?.into_iter().map(SetEntry::without_value).collect();
+            let request_id = self.request_id()?;
+            return Ok(RequestBody::SetMany { entries, request_id, action: BatchAction::Delete }.into());
+        }
         let condition = self.condition()?;
         if condition == Condition::IfAbsent {
             return Err(bad(r#"a DELETE takes "if_version", not "if_absent": there would be nothing to delete"#));
@@ -422,6 +452,10 @@ fn key_field(name: &str, raw: Option<&RawValue>) -> Result<Key, Failure> {
         return Err(bad(format!("field {name:?}: a key must not be empty")));
     }
     Ok(Key::new(text))
+}
+
+fn keys_field(raw: &RawValue) -> Result<Vec<Key>, Failure> {
+    list_field("keys", raw)?.into_iter().map(|key| key_field("keys", Some(key))).collect()
 }
 
 fn value_field<'a>(

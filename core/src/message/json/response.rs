@@ -161,6 +161,7 @@ fn write(response: &ObjectResponse, value: &[u8], out: &mut Vec<u8>, write_value
         ObjectResponse::Time(time) => write_text(out, &format!(r#""now_ms":{}"#, time.now_ms)),
         ObjectResponse::Scrub(scrub) => write_text(out, &format!(r#""differences":{}"#, scrub.differences)),
         ObjectResponse::End(position) => write_text(out, &format!(r#""seq":{}"#, position.seq.0)),
+        ObjectResponse::Number(number) => write_text(out, &format!(r#""value":{number}"#)),
         ObjectResponse::Feeds(feeds) => {
             write_text(out, r#""feeds":"#);
             write_json(out, feeds);

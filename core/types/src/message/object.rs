@@ -191,6 +191,20 @@ pub struct WriteOptions {
     ///
     /// Only the S3 gateway's library sets it. It has no effect without admin rights.
     pub follows_bucket_rules: bool,
+    /// What the write takes from the key's present object.
+    #[doc(hidden)]
+    pub update: Option<Update>,
+}
+
+/// A write whose result depends on the key's present object. The shard's leader computes it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Update {
+    /// Replaces only the value. The write's lifetime and attributes are for a key without an object.
+    Value = 1,
+    /// Like [`Self::Value`], with the sum of two decimal integers. The response is [`ObjectResponse::Number`].
+    Increment,
+    /// Replaces only the lifetime. The response is `NotFound` for a key without an object.
+    Lifetime,
 }
 
 impl WriteOptions {
@@ -211,7 +225,14 @@ impl WriteOptions {
     /// Makes the object expire this long after its write.
     #[must_use]
     pub fn ttl(mut self, ttl: std::time::Duration) -> Self {
-        self.expiry = Expiry::AfterMs(u64::try_from(ttl.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX));
+        self.expiry = Expiry::after(ttl);
+        self
+    }
+
+    /// Keeps the lifetime and attributes of the key's object. Those of these options then apply only if it has none.
+    #[must_use]
+    pub fn keep(mut self) -> Self {
+        self.update = Some(Update::Value);
         self
     }
 
@@ -221,6 +242,7 @@ impl WriteOptions {
             && self.expiry == Expiry::Never
             && self.modified_ms.unwrap_or(0) == 0
             && self.fence.is_none()
+            && self.update.is_none()
     }
 }
 
@@ -236,6 +258,19 @@ pub enum ReadPart {
 }
 
 impl ObjectRequest {
+    /// Returns the request that adds `delta` to a counter. `options` are for a new one.
+    pub fn increment(key: Key, delta: i64, mut options: WriteOptions, request_id: RequestId) -> Request {
+        options.update = Some(Update::Increment);
+        Self::Put { key, options, runs: Vec::new(), condition: Condition::Always, request_id }
+            .with_value(delta.to_string().into())
+    }
+
+    /// Returns the request that gives an object another lifetime.
+    pub fn expire(key: Key, expiry: Expiry, condition: Condition, request_id: RequestId) -> Request {
+        let options = WriteOptions { expiry, update: Some(Update::Lifetime), ..WriteOptions::default() };
+        Self::Put { key, options, runs: Vec::new(), condition, request_id }.into()
+    }
+
     /// Returns the key whose star serves the request; `None` if it is about several stars, or none.
     pub fn key(&self) -> Option<&Key> {
         match self {
@@ -360,6 +395,8 @@ pub enum ObjectResponse {
     Feeds(#[serde(deserialize_with = "bounded::list::<_, _, LIST_MAX>")] Vec<FeedStatus>),
     /// The end of a shard.
     End(ShardPosition),
+    /// The value of a counter after an increment.
+    Number(i64),
 }
 
 impl From<ObjectResponse> for ResponseBody {

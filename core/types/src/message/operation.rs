@@ -49,6 +49,7 @@ impl Operation {
             RequestBody::Delete { .. } => Self::Delete,
             RequestBody::List(_) => Self::List,
             RequestBody::GetMany { .. } => Self::GetMany,
+            RequestBody::SetMany { action, .. } if action.is_delete() => Self::Delete,
             RequestBody::SetMany { .. } => Self::SetMany,
             RequestBody::Status => Self::Status,
             RequestBody::Object(request) => request.operation(),

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use compact_str::CompactString;
 use serde::{Deserialize, Serialize};
 
-use super::{ObjectRequest, Wire, from_postcard, to_postcard};
+use super::{ObjectRequest, Wire, WriteOptions, from_postcard, to_postcard};
 use crate::{
     bounded,
     ids::{ClientId, RequestId, StarId, Version},
@@ -56,12 +56,14 @@ pub enum RequestBody {
         /// The keys.
         keys: Vec<Key>,
     },
-    /// Set several keys; each by itself, not as a transaction.
+    /// Write several keys; each by itself, not as a transaction.
     SetMany {
         /// The keys with the length of each value.
         entries: Vec<SetEntry>,
         /// Names the writes: entry `i` has the id [`RequestId::part`]`(i)`.
         request_id: RequestId,
+        /// What to do with each key.
+        action: BatchAction,
     },
     /// How this server sees itself and the cluster.
     Status,
@@ -98,6 +100,41 @@ impl From<ListRequest> for Request {
     }
 }
 
+/// What a `SetMany` does with each of its keys.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum BatchAction {
+    /// A [`RequestBody::Set`].
+    Set,
+    /// An [`ObjectRequest::Put`] with these options.
+    Put(Box<WriteOptions>),
+    /// A [`RequestBody::Delete`].
+    Delete,
+    /// An [`ObjectRequest::DeleteByRules`].
+    DeleteByRules,
+}
+
+impl BatchAction {
+    /// Returns whether the keys are deleted.
+    pub fn is_delete(&self) -> bool {
+        matches!(self, Self::Delete | Self::DeleteByRules)
+    }
+
+    /// Returns the request that does this with one key.
+    #[inline]
+    pub fn single(&self, key: Key, encoding: Encoding, request_id: RequestId) -> RequestBody {
+        let condition = Condition::Always;
+        RequestBody::Object(Box::new(match self {
+            Self::Set => return RequestBody::Set { key, encoding, condition, request_id },
+            Self::Delete => return RequestBody::Delete { key, condition, request_id },
+            Self::DeleteByRules => ObjectRequest::DeleteByRules { key, condition, request_id },
+            Self::Put(options) => {
+                let options = WriteOptions { encoding, ..(**options).clone() };
+                ObjectRequest::Put { key, options, runs: Vec::new(), condition, request_id }
+            }
+        }))
+    }
+}
+
 /// One write of a `SetMany`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SetEntry {
@@ -112,6 +149,11 @@ pub struct SetEntry {
 }
 
 impl SetEntry {
+    /// Returns the entry of a delete.
+    pub fn without_value(key: Key) -> Self {
+        Self { key, encoding: Encoding::Raw, value_bytes: 0, born: 0 }
+    }
+
     /// Returns the id of this write, which is part `index` of the request with the id `whole`.
     pub fn request_id(&self, whole: &RequestId, index: u64) -> RequestId {
         let mut id = whole.part(index);
@@ -163,13 +205,19 @@ pub enum Condition {
         /// The lowest generation of the new version, at most [`Version::GENERATION_MAX`].
         generation: u32,
     },
+    /// Marks the write that a leader has computed from an [`Update`](super::Update). Only that leader may accept it.
+    #[doc(hidden)]
+    Updated,
+    /// Like [`Self::Updated`], with the sum that the client is told.
+    #[doc(hidden)]
+    Incremented(i64),
 }
 
 impl Condition {
     /// Whether the condition holds for a key whose object has this version (0: no object).
     pub fn holds(self, version: Version) -> bool {
         match self {
-            Self::Always => true,
+            Self::Always | Self::Updated | Self::Incremented(_) => true,
             Self::IfAbsent => version == Version(0),
             Self::IfVersion(expected) | Self::Restore { expected, .. } => version == expected,
         }

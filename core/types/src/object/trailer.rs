@@ -2,13 +2,15 @@
 //!
 //! ```text
 //! data | attributes and runs (postcard) | fence (0 or 16) | size (8) | modified (8) | expires (8)
-//!      | length of the postcard and the fence (4) | encoding (1) | has runs (1) | has a fence (1) | 0 (1)
+//!      | length of the postcard and the fence (4) | encoding (1) | has runs (1) | has a fence (1) | update (1)
 //! ```
+//!
+//! The last byte is 0 in every object. Otherwise the value is the input of an [`Update`].
 
 use super::{Attributes, ObjectInfo, Run, RunId};
 use crate::{
     ids::Version,
-    message::{from_postcard, to_postcard},
+    message::{Update, from_postcard, to_postcard},
     store::{Encoding, Modified},
 };
 
@@ -26,12 +28,14 @@ pub struct NewTrailer {
     pub runs: Vec<Run>,
     /// The hold that must exist when the write is ordered.
     pub fence: Option<RunId>,
+    /// The update whose input the value is.
+    pub update: Option<Update>,
 }
 
 impl NewTrailer {
     /// Creates the contents.
     pub fn new(info: ObjectInfo, runs: Vec<Run>) -> Self {
-        Self { info, runs, fence: None }
+        Self { info, runs, fence: None, update: None }
     }
 
     /// Returns the stored value: `data`, then this trailer.
@@ -47,7 +51,7 @@ impl NewTrailer {
             u8::from(info.encoding == Encoding::Json),
             u8::from(!self.runs.is_empty()),
             u8::from(self.fence.is_some()),
-            0,
+            self.update.map_or(0, |update| update as u8),
         ];
         [data, &variable, numbers.as_flattened(), &(variable.len() as u32).to_le_bytes(), &flags].concat()
     }
@@ -113,6 +117,11 @@ impl<'a> Trailer<'a> {
     /// Returns whether it references runs. The value then has no data of its own.
     pub fn has_runs(self) -> bool {
         self.fixed()[29] != 0
+    }
+
+    /// Returns the update whose input the value is.
+    pub fn update(self) -> Option<Update> {
+        [Update::Value, Update::Increment, Update::Lifetime].into_iter().find(|one| *one as u8 == self.fixed()[31])
     }
 
     /// Only servers write trailers, and checksums cover them. An undecodable one has no runs, so its reads fail on the size.

@@ -17,7 +17,9 @@ use crate::{
     ids::RequestId,
     key::Key,
     memory::LargeResponse,
-    message::{Condition, ObjectRequest, Request, RequestBody, ResponseBody, SetEntry, to_postcard},
+    message::{
+        BatchAction, Condition, ObjectRequest, Request, RequestBody, ResponseBody, SetEntry, Update, to_postcard,
+    },
     planted::is_planted,
     protocol::{Effects, Token},
     store::StoredEncoding,
@@ -179,17 +181,17 @@ pub trait Requests<M> {
                 Err(refusal) => effects.reply(token, &refusal, &[]),
             },
             RequestBody::GetMany { keys } => self.get_many(effects, token, &keys),
-            RequestBody::SetMany { entries, request_id } => {
-                self.set_many(effects, token, entries, &request_id, &value);
+            RequestBody::SetMany { entries, request_id, action } => {
+                self.set_many(effects, token, (entries, &action), &request_id, &value);
             }
             RequestBody::Status => effects.reply(token, &ResponseBody::Status(self.status()), &[]),
-            RequestBody::Object(request) => self.on_object_request(effects, token, *request, value),
+            RequestBody::Object(request) => self.on_object_request(effects, asker, *request, value),
         }
     }
 
     /// Handles a request about objects with attributes, expiry times or chunks.
-    fn on_object_request<E: Effects<M>>(&mut self, effects: &mut E, token: Token, _: ObjectRequest, _value: Bytes) {
-        effects.reply(token, &crate::admission::only_plain_objects(), &[]);
+    fn on_object_request<E: Effects<M>>(&mut self, effects: &mut E, asker: Asker, _: ObjectRequest, _value: Bytes) {
+        asker.answer(effects, self.gathers(), &crate::admission::only_plain_objects(), &[]);
     }
 
     /// Reads a key, or refuses it.
@@ -226,13 +228,13 @@ pub trait Requests<M> {
         &mut self,
         effects: &mut E,
         token: Token,
-        entries: Vec<SetEntry>,
+        (entries, action): (Vec<SetEntry>, &BatchAction),
         request_id: &RequestId,
         values: &Bytes,
     ) {
         // Admitted or refused as a whole: a client that sends it again must not find the same part refused each time.
         let charged = entries.iter().map(|entry| charged_bytes(entry.value_bytes)).sum();
-        let refusal = refuse_set_many(&entries, request_id, values).or_else(|| self.refuse_overload(charged));
+        let refusal = refuse_set_many(&entries, action, request_id, values).or_else(|| self.refuse_overload(charged));
         let refusal = refusal.or_else(|| self.gathers().refuse(entries.len()));
         if let Some(refusal) = refusal {
             self.on_batch_refused(&refusal, charged);
@@ -245,9 +247,19 @@ pub trait Requests<M> {
             let SetEntry { key, encoding, value_bytes, .. } = entry;
             let value = values.slice(offset..offset + value_bytes as usize);
             offset += value_bytes as usize;
-            let (operation, condition) = (Operation::Set(encoding.into()), Condition::Always);
-            let write = NewWrite { key, operation, condition, request_id, value, is_admitted: true };
-            self.write(effects, Asker::Part { gather, index: index as u32 }, write);
+            let asker = Asker::Part { gather, index: index as u32 };
+            let (operation, value) = match action {
+                BatchAction::Set => (Operation::Set(encoding.into()), value),
+                BatchAction::Delete => (Operation::Delete, Bytes::new()),
+                BatchAction::Put(_) | BatchAction::DeleteByRules => {
+                    if let RequestBody::Object(request) = action.single(key, encoding, request_id) {
+                        self.on_object_request(effects, asker, *request, value);
+                    }
+                    continue;
+                }
+            };
+            let condition = Condition::Always;
+            self.write(effects, asker, NewWrite { key, operation, condition, request_id, value, is_admitted: true });
         }
     }
 }
@@ -261,7 +273,18 @@ fn refuse_write(limits: RequestLimits, write: &NewWrite) -> Option<ResponseBody>
     if refusal.is_some() || write.is_admitted { refusal } else { refuse_request_id(&write.request_id) }
 }
 
-fn refuse_set_many(entries: &[SetEntry], request_id: &RequestId, values: &Bytes) -> Option<ResponseBody> {
+fn refuse_set_many(
+    entries: &[SetEntry],
+    action: &BatchAction,
+    request_id: &RequestId,
+    values: &Bytes,
+) -> Option<ResponseBody> {
+    if matches!(action, BatchAction::Put(options) if options.update == Some(Update::Increment)) {
+        return Some(ResponseBody::error(
+            ErrorCode::BadRequest,
+            "a batch cannot increment: send one request for each key",
+        ));
+    }
     let value_bytes: u64 = entries.iter().map(|entry| u64::from(entry.value_bytes)).sum();
     let last_id = request_id.part(entries.len().saturating_sub(1) as u64);
     let refusal = refuse_parts(entries.len()).or_else(|| refuse_request_id(request_id));

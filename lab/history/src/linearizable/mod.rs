@@ -9,6 +9,7 @@
 #[cfg(test)]
 mod brute;
 mod chain;
+pub mod counter;
 mod register;
 pub mod versions;
 pub mod wgl;

@@ -182,6 +182,7 @@ impl<S: Subject> World<S> {
             Some(id) => self.give_up_lost_disk(id)?,
             None => self.heal_and_check()?,
         }
+        self.check_updates()?;
         let objects = self.finish_objects();
         // Requests that are under way at an early end are in no history yet, and others may have read what they wrote.
         let judged = if self.is_over || self.disasters.lossy > 0 { Judged::default() } else { self.judge()? };

@@ -10,6 +10,7 @@ mod reservations;
 mod responses;
 mod stores;
 mod tasks;
+mod updates;
 
 use star_core::{
     ids::{ServerId, StarId},
@@ -18,7 +19,14 @@ use star_core::{
 };
 
 pub use self::ledger::ObjectCounts;
-use self::{client::Client, clocks::Clocks, ledger::Ledger, reservations::Reservations, tasks::Step};
+use self::{
+    client::Client,
+    clocks::Clocks,
+    ledger::Ledger,
+    reservations::Reservations,
+    tasks::Step,
+    updates::{UpdateLog, UpdateStep},
+};
 use super::{
     Event, World,
     server::Arrival,
@@ -35,6 +43,7 @@ pub(super) struct Objects {
     clients: Vec<Client>,
     clocks: Clocks,
     ledger: Ledger,
+    updates: UpdateLog,
     random: Random,
     /// By server: its incarnation and its store's count of changes at the last check.
     checked: Vec<(u64, u64)>,
@@ -68,6 +77,7 @@ impl Objects {
             clients: (0..settings.clients).map(|number| Client::new(number, random.fork())).collect(),
             clocks: Clocks::new(settings.clocks, world, random.fork()),
             ledger: Ledger::new((0..settings.keys).map(|number| Key::new(format!("o{number}"))).collect()),
+            updates: UpdateLog::default(),
             random,
             reservations: vec![Reservations::default(); world.servers.into()],
             checked: vec![(0, 0); world.servers.into()],
@@ -226,8 +236,15 @@ impl<S: Subject> World<S> {
     pub(super) fn read_all_objects(&mut self) {
         if let Some(objects) = &mut self.objects {
             objects.clients[0].steps.extend((0..objects.settings.keys).map(Step::Get));
+            let last = UpdateStep::LAST.into_iter().filter(|_| self.settings.workload.has_updates);
+            objects.clients[0].steps.extend(last.map(Step::Update));
             self.take_step(0);
         }
+    }
+
+    /// Checks what the clients of updates have seen, unless acknowledged writes may be lost.
+    pub(super) fn check_updates(&self) -> Result<(), String> {
+        self.objects.as_ref().filter(|_| !self.may_have_lost_writes()).map_or(Ok(()), |objects| objects.updates.check())
     }
 
     /// Adds the operations on objects to the history, unless acknowledged writes may be lost. Returns the counts of the run.
@@ -240,7 +257,7 @@ impl<S: Subject> World<S> {
                 self.history.push(&record).expect("the clients write valid records");
             }
         }
-        objects.ledger.counts
+        ObjectCounts { increments: objects.updates.increments(), ..objects.ledger.counts }
     }
 }
 

@@ -203,6 +203,8 @@ pub struct Workload {
     pub value_bytes_max: u64,
     /// How often each kind of request comes: get, set, delete, compare-and-set, list, many gets, many sets.
     pub weights: [u64; 7],
+    /// Whether batches also delete, and the clients of objects send updates.
+    pub has_updates: bool,
 }
 
 /// How often each fault comes, and how long it lasts.
@@ -502,6 +504,7 @@ impl Workload {
             attempts_max: random.between(2, 12) as u32,
             value_bytes_max: *random.pick(&[16, 64, 400]),
             weights: [30, 30, random.between(0, 10), random.between(0, 15), 4, 5, 5],
+            has_updates: false,
         }
     }
 }

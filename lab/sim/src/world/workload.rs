@@ -7,7 +7,7 @@ use compact_str::CompactString;
 use star_core::{
     ids::{RequestId, StarId, Version},
     key::Key,
-    message::{Condition, ListRequest, Request, RequestBody, ResponseBody, SetEntry},
+    message::{BatchAction, Condition, ListRequest, Request, RequestBody, ResponseBody, SetEntry},
     store::Encoding,
 };
 
@@ -140,6 +140,7 @@ impl Workload {
             }
             4 => self.list(client),
             5 => self.get_many(client),
+            _ if self.settings.has_updates && client.random.chance(400_000) => self.delete_many(client),
             _ => self.set_many(client),
         }
     }
@@ -242,8 +243,18 @@ impl Workload {
             values += &value;
             parts.push(part);
         }
-        let body = RequestBody::SetMany { entries, request_id };
+        let body = RequestBody::SetMany { entries, request_id, action: BatchAction::Set };
         (Asked::Parts(parts), Request { body, value: Bytes::from(values) })
+    }
+
+    fn delete_many(&self, client: &mut Client) -> (Asked, Request) {
+        let mut numbers: Vec<u32> = self.some_keys(client).into_iter().map(|number| number & !1).collect();
+        numbers.dedup();
+        let request_id = client.request_id(client.last_write + 1);
+        client.last_write += numbers.len() as u64;
+        let parts: Vec<Part> = numbers.into_iter().map(|number| self.part(Op::Delete, number)).collect();
+        let entries = parts.iter().map(|part| SetEntry::without_value(part.key.clone())).collect();
+        (Asked::Parts(parts), RequestBody::SetMany { entries, request_id, action: BatchAction::Delete }.into())
     }
 
     /// A request id and a value that no other write has.

@@ -180,7 +180,7 @@ impl Toy {
             }
             RequestBody::Delete { key, condition, request_id } => self.write(key, None, *condition, request_id).into(),
             RequestBody::GetMany { keys } => many(&keys.iter().map(|key| self.read(key)).collect::<Vec<_>>()),
-            RequestBody::SetMany { entries, request_id } => {
+            RequestBody::SetMany { entries, request_id, .. } => {
                 let mut offset = 0;
                 let mut answers = Vec::new();
                 for (index, entry) in entries.iter().enumerate() {

@@ -1,4 +1,4 @@
-//! `star del`: removes an object, or all objects with a prefix.
+//! `star del`: removes objects by key, or all objects with a prefix.
 
 use clap::Args;
 use serde_json::json;
@@ -16,6 +16,7 @@ use crate::{
 const EXAMPLES: &str = "\
 Examples:
   star del greeting
+  star del a b c                      delete several keys; those that do not exist are no error
   star del --prefix tmp/ --dry-run    print what would be deleted
   star del --prefix tmp/              delete every key that starts with tmp/
   star del --prefix '' --all          delete every object of the cluster
@@ -25,9 +26,9 @@ Exit code 3: key not found. 4: the object has a different version.";
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct DelArgs {
-    /// The key
+    /// The keys
     #[arg(allow_negative_numbers = true, required_unless_present = "prefix")]
-    key: Option<String>,
+    key: Vec<String>,
     /// Delete all objects whose keys start with this
     #[arg(long, value_name = "PREFIX", allow_negative_numbers = true, conflicts_with_all = ["key", "if_version"])]
     prefix: Option<String>,
@@ -51,6 +52,11 @@ pub(crate) fn run(global: &GlobalArgs, args: &DelArgs) -> CliResult {
             CliError::usage("the prefix is empty, so it matches every key").hint("to delete all objects, add --all")
         );
     }
+    if args.key.len() > 1 && args.if_version.is_some() {
+        return Err(
+            CliError::usage("--if-version applies to one key").hint("delete each key with a command of its own")
+        );
+    }
     connection::runtime()?.block_on(async {
         let client = connection::client(global, &args.connect).await?;
         if let Some(prefix) = &args.prefix {
@@ -59,8 +65,16 @@ pub(crate) fn run(global: &GlobalArgs, args: &DelArgs) -> CliResult {
             }
             return delete_prefix(global, &client, prefix, args.dry_run).await;
         }
-        let key = args.key.as_deref().unwrap_or_default();
-        delete(global, &client, key, condition).await
+        if let [key] = &args.key[..] {
+            return delete(global, &client, key, condition).await;
+        }
+        client.check_keys(&args.key.iter().map(String::as_str).collect::<Vec<_>>()).await?;
+        let count = transfer::delete_many(&client, &args.key).await?;
+        output::result(
+            global,
+            &json!({"status": "OK", "deleted": count}),
+            format!("deleted {}", output::objects(count)),
+        )
     })
 }
 
@@ -93,7 +107,7 @@ async fn check_no_other_folder(client: &StarClient, name: &str) -> Result<(), Cl
 }
 
 async fn delete_prefix(global: &GlobalArgs, client: &StarClient, prefix: &str, dry_run: bool) -> CliResult {
-    let (mut pages, mut count) = (Pages::new(client, prefix, usize::MAX), 0);
+    let (mut pages, mut count) = (Pages::new(client, prefix, None, usize::MAX), 0);
     if dry_run {
         while let Some(keys) = pages.next().await? {
             count += keys.len() as u64;

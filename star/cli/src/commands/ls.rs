@@ -36,6 +36,9 @@ pub(crate) struct LsArgs {
     /// Maximum number of keys to print [default: all]
     #[arg(long, value_name = "COUNT", conflicts_with = "all")]
     limit: Option<usize>,
+    /// Only keys that sort after this one, such as the last of an earlier listing
+    #[arg(long, value_name = "KEY", allow_hyphen_values = true)]
+    after: Option<String>,
     /// Print all keys, which is the default
     #[arg(long, hide = true)]
     all: bool,
@@ -63,11 +66,11 @@ pub(crate) fn run(global: &GlobalArgs, args: &LsArgs) -> CliResult {
             return print_entries(global, args, &client, limit).await;
         }
         if global.json {
-            let (keys, more) = keys(&client, &args.prefix, limit).await?;
+            let (keys, more) = keys(&client, &args.prefix, args.after.clone(), limit).await?;
             output::json_line(&json!({"keys": keys, "more": more}))?;
             return Ok(Exit::Done);
         }
-        let mut pages = Pages::new(&client, &args.prefix, limit);
+        let mut pages = Pages::new(&client, &args.prefix, args.after.clone(), limit);
         while let Some(keys) = pages.next().await? {
             if args.null { print_with_nul(&keys)? } else { print_lines(&keys)? }
         }
@@ -81,7 +84,7 @@ pub(crate) fn run(global: &GlobalArgs, args: &LsArgs) -> CliResult {
 /// Prints at most `limit` descriptions of objects and common prefixes, for `--long` and `--delimiter`.
 async fn print_entries(global: &GlobalArgs, args: &LsArgs, client: &StarClient, limit: usize) -> CliResult {
     let delimiter = args.delimiter.as_deref().unwrap_or_default();
-    let mut after = None::<String>;
+    let mut after = args.after.clone();
     let mut left = limit;
     let mut more = true;
     let mut all = Vec::new();
@@ -160,8 +163,13 @@ fn print_with_nul(keys: &[String]) -> Result<(), CliError> {
 }
 
 /// At most `limit` keys in order, and whether there are more.
-pub(super) async fn keys(client: &StarClient, prefix: &str, limit: usize) -> Result<(Vec<String>, bool), ClientError> {
-    let mut pages = Pages::new(client, prefix, limit);
+pub(super) async fn keys(
+    client: &StarClient,
+    prefix: &str,
+    after: Option<String>,
+    limit: usize,
+) -> Result<(Vec<String>, bool), ClientError> {
+    let mut pages = Pages::new(client, prefix, after, limit);
     let mut keys = Vec::new();
     while let Some(page) = pages.next().await? {
         keys.extend(page);
@@ -179,8 +187,8 @@ pub(super) struct Pages<'a> {
 }
 
 impl<'a> Pages<'a> {
-    pub(super) fn new(client: &'a StarClient, prefix: &'a str, limit: usize) -> Self {
-        Self { client, prefix, after: None, left: limit, more: true }
+    pub(super) fn new(client: &'a StarClient, prefix: &'a str, after: Option<String>, limit: usize) -> Self {
+        Self { client, prefix, after, left: limit, more: true }
     }
 
     pub(super) async fn next(&mut self) -> Result<Option<Vec<String>>, ClientError> {

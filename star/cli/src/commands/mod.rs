@@ -8,10 +8,13 @@ pub(crate) mod config;
 pub(crate) mod copy;
 pub(crate) mod del;
 pub(crate) mod disk;
+pub(crate) mod expire;
 pub(crate) mod feed;
 pub(crate) mod get;
+pub(crate) mod increment;
 pub(crate) mod index;
 pub(crate) mod keys;
+pub(crate) mod lock;
 pub(crate) mod ls;
 pub(crate) mod man;
 pub(crate) mod model;
@@ -55,6 +58,9 @@ pub(crate) fn run(cli: Cli) -> CliResult {
         Command::Set(args) => set::run(&global, &args),
         Command::Get(args) => get::run(&global, &args),
         Command::Del(args) => del::run(&global, &args),
+        Command::Increment(args) => increment::run(&global, &args),
+        Command::Expire(args) => expire::run(&global, &args),
+        Command::Lock(args) => lock::run(&global, &args),
         Command::Ls(args) => ls::run(&global, &args),
         Command::Stat(args) => stat::run(&global, &args),
         Command::Cp(args) => copy::cp(&global, &args),

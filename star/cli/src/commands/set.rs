@@ -45,6 +45,9 @@ pub(crate) struct SetArgs {
     /// Write only if the key does not exist
     #[arg(long)]
     if_absent: bool,
+    /// Keep the object's lifetime and attributes; the flags for those then apply only to a new object
+    #[arg(long)]
+    keep: bool,
     /// Store the value as JSON, so that JSON clients receive it as a value and not as a string
     #[arg(long)]
     json_value: bool,
@@ -62,6 +65,9 @@ pub(crate) fn run(global: &GlobalArgs, args: &SetArgs) -> CliResult {
         None => Condition::Always,
     };
     let mut options = args.attributes.options()?;
+    if args.keep {
+        options = options.keep();
+    }
     warn_of_file_name(args.value.as_deref());
     transfer::run(async {
         let mut input = Input::of_word(args.value.as_deref()).await?;

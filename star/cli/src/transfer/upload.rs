@@ -49,7 +49,7 @@ impl AttributeArgs {
     }
 }
 
-fn parse_ttl(text: &str) -> anyhow::Result<Duration> {
+pub(crate) fn parse_ttl(text: &str) -> anyhow::Result<Duration> {
     let ttl = parse_duration(text).map_err(anyhow::Error::msg)?;
     anyhow::ensure!(!ttl.is_zero(), "the object would expire at once; omit --ttl to keep it");
     Ok(ttl)

@@ -59,7 +59,12 @@ fn requests(prefix: &str, upload: &str) -> Vec<(bool, Value)> {
         (true, json!({"type": "PUT", "key": key, "value": "changed", "content_type": "text/plain"})),
         (true, json!({"type": "PUT_CHUNK", "key": key, "upload": upload, "index": 0, "value_b64": "/wA="})),
         (true, json!({"type": "PUT", "key": key, "upload": upload, "size": 2, "chunk_size": 4 << 20})),
+        (true, json!({"type": "PUT", "entries": [{"key": key, "value": 1}], "ttl_ms": 3_600_000})),
+        (true, json!({"type": "PUT", "key": key, "value": 2, "keep": true})),
+        (true, json!({"type": "INCREMENT", "key": key})),
+        (true, json!({"type": "EXPIRE", "key": key, "never": true})),
         (true, json!({"type": "DELETE", "key": key})),
+        (true, json!({"type": "DELETE", "keys": [key]})),
         (true, json!({"type": "DELETE_PREFIX", "prefix": prefix})),
     ]
 }

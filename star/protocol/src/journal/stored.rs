@@ -169,6 +169,10 @@ enum OutcomeFormat {
     NoSpace,
     Forgotten,
     Incomplete,
+    Number(i64),
+    NotAnInteger,
+    Overflow,
+    Unreadable,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -220,6 +224,8 @@ enum ConditionFormat {
     IfAbsent,
     IfVersion(Version),
     Restore { expected: Version, generation: u32 },
+    Updated,
+    Incremented(i64),
 }
 
 #[derive(Serialize, Deserialize)]

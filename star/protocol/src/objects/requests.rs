@@ -17,10 +17,9 @@ use star_types::{
     object::{
         Attributes, CHUNKS_MAX, Expiry, FEED_RUN, Guard, INTERNAL_PREFIX, NewTrailer, ObjectInfo, Run, RunId, salted,
     },
-    protocol::Token,
     replication::{
         lists::{List, ListKind},
-        requests::{NewWrite, Operation},
+        requests::{Asker, NewWrite, Operation},
     },
     store::{Modified, StoredEncoding, prelude::*},
     time::Time,
@@ -52,7 +51,7 @@ const WAITING_WRITES_MAX: usize = 1024;
 #[derive(Debug)]
 pub(crate) struct Arrived {
     pub(crate) at: Time,
-    pub(crate) token: Token,
+    pub(crate) asker: Asker,
     pub(crate) request: ObjectRequest,
     pub(crate) value: Bytes,
 }
@@ -128,14 +127,16 @@ impl ObjectRequests {
         &mut self,
         replicas: &mut [Replica],
         cx: &mut Context<'_, impl Io>,
-        Arrived { at, token, mut request, value }: Arrived,
+        Arrived { at, asker, mut request, value }: Arrived,
     ) -> Result<Step, ResponseBody> {
         let stars = cx.config.stars;
         check(request.key().and_then(|key| refuse_key(key, cx.config.key_bytes_max)))?;
         let star = request.key().map_or(StarId(0), |key| key.star(stars));
         let mut now_ms = 0;
         if let Some(request_id) = request.request_id_mut() {
-            check(refuse_request_id(request_id).or_else(|| refuse_value(value.len(), cx.config.value_bytes_max)))?;
+            // The id of a part is made from one that was checked.
+            check(refuse_request_id(request_id).filter(|_| matches!(asker, Asker::Client(_))))?;
+            check(refuse_value(value.len(), cx.config.value_bytes_max))?;
             let replica = cx.touch(&mut replicas[usize::from(star.0)]);
             check(replica.view.refuse_service(cx))?;
             now_ms = cx.shared.wall_clock.time(cx.now, cx.config).now_ms;
@@ -145,13 +146,17 @@ impl ObjectRequests {
             }
         }
         if awaits_clocks(cx, &request) {
-            return self.await_clocks(cx, Arrived { at, token, request, value });
+            return self.await_clocks(cx, Arrived { at, asker, request, value });
         }
         let extended = Operation::Set(StoredEncoding::Extended);
         Ok(match request {
             ObjectRequest::Put { key, options, runs, condition, request_id } => {
                 check(refuse_condition(condition))?;
                 check_unreserved(runs.iter().map(|run| run.id))?;
+                let obeys_rules = options.follows_bucket_rules || matches!(condition, Condition::Restore { .. });
+                ensure(options.update.is_none() || !obeys_rules, ErrorCode::BadRequest, || {
+                    "a bucket with versioning, a lock, a quota or lifecycle rules takes only whole objects".into()
+                })?;
                 if !options.follows_bucket_rules {
                     let replica = cx.touch(&mut replicas[usize::from(star.0)]);
                     check(replica.refuse_native(cx, &key, condition))?;
@@ -199,7 +204,7 @@ impl ObjectRequests {
             ObjectRequest::TestWrite { star } => self.test_write(cx, star)?,
             ObjectRequest::Scrub { star, starts } => scrub(replicas, cx.now, star, starts)?,
             ObjectRequest::Feed { star, .. } | ObjectRequest::ListFeeds { star, .. } => {
-                self.feed_request(replicas, cx, star, Arrived { at, token, request, value })?
+                self.feed_request(replicas, cx, star, Arrived { at, asker, request, value })?
             }
             ObjectRequest::EndOfShard { star, pause } => {
                 check_shard(cx.config, star)?;
@@ -213,6 +218,7 @@ impl ObjectRequests {
                 Step::Read(run.chunk_key(index, star, stars), kind)
             }
             ObjectRequest::DeletePrefix { prefix, limit, stars: listed } => {
+                let Asker::Client(token) = asker else { unreachable!("a batch has only puts and deletes of keys") };
                 let keys = ListRequest { prefix, limit, stars: listed, ..ListRequest::default() };
                 let mut list = List::new(token, keys, stars)?;
                 list.kind = ListKind::Delete;
@@ -386,6 +392,6 @@ fn extended_value(data: &[u8], options: WriteOptions, runs: Vec<Run>, now_ms: u6
     info.expires_ms = options.expiry.deadline_ms(now_ms);
     info.attributes = options.attributes;
     let mut trailer = NewTrailer::new(info, runs);
-    trailer.fence = options.fence;
+    (trailer.fence, trailer.update) = (options.fence, options.update);
     Ok(trailer.append_to(data).into())
 }

@@ -10,11 +10,11 @@
 use std::collections::BTreeSet;
 
 use star_types::{
-    ids::StarId,
+    ids::{StarId, Version},
     key::Key,
     object::{ChunkRanges, RunId, Trailer, is_internal},
     replication::dirty_keys::DirtyKeys,
-    store::prelude::*,
+    store::{Store, prelude::*},
 };
 
 use super::{ObjectBug, trailer_of};
@@ -36,8 +36,13 @@ pub(crate) struct Stamped<'a> {
 
 impl Stamped<'_> {
     /// Returns the last stamped write that changes a key, unless it is committed.
-    fn latest_write(&self, key: &Key) -> Option<&Buffered> {
+    pub(super) fn latest_write(&self, key: &Key) -> Option<&Buffered> {
         self.buffer.get(&self.order.get(self.dirty.get(key)?.last)?.write)
+    }
+
+    /// Returns the version that a key has after all stamped writes; 0 without an object.
+    pub(crate) fn version(&self, store: &impl Store, key: &Key) -> Version {
+        self.dirty.get(key).map_or_else(|| store.look_up(key).0.unwrap_or_default(), |dirty| dirty.version)
     }
 
     /// Rule 1: returns whether all chunks that a write references exist, with the sizes that it expects, and its fence too.

@@ -78,6 +78,18 @@ impl Counted {
     }
 }
 
+/// Returns the request id that gives another write the name of this one.
+pub(crate) fn request_id_of(head: &WriteHead) -> RequestId {
+    match &head.request_id {
+        RequestId::Unnamed => RequestId::Counted {
+            client: clients::origin(head.id.origin),
+            number: head.id.number,
+            behind: head.distance(),
+        },
+        named => named.clone(),
+    }
+}
+
 /// The name under which a write's result is remembered.
 #[derive(Clone, Copy, Debug)]
 pub enum Name<'a> {

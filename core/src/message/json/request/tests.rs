@@ -72,7 +72,7 @@ fn many_sets_share_one_tail() {
     let request = parse(text).unwrap();
     let entry = |key: &str, encoding, value_bytes| SetEntry { key: key.into(), encoding, value_bytes, born: 0 };
     let entries = vec![entry("a", Encoding::Raw, 3), entry("b", Encoding::Json, 4), entry("c", Encoding::Raw, 0)];
-    assert_eq!(request.body, RequestBody::SetMany { entries, request_id: text_id("r") });
+    assert_eq!(request.body, RequestBody::SetMany { entries, request_id: text_id("r"), action: BatchAction::Set });
     assert_eq!(&request.value[..], b"xyznull");
 }
 

@@ -11,7 +11,7 @@ use star_core::{
     session::ClientIds,
 };
 
-use super::{FIRST_CONNECTION, ObjectEvent, tasks::Step};
+use super::{FIRST_CONNECTION, ObjectEvent, tasks::Step, updates::UpdateStep};
 use crate::{
     random::Random,
     subject::Subject,
@@ -88,7 +88,11 @@ impl<S: Subject> World<S> {
         let Some(objects) = &mut self.objects else { return };
         let client = &mut objects.clients[index];
         if client.is_idle() && !self.healing {
-            client.begin_task(&mut objects.ledger, &objects.settings, self.now);
+            if self.settings.workload.has_updates && client.random.chance(800_000) {
+                client.steps.push_back(Step::Update(UpdateStep::random(&mut client.random)));
+            } else {
+                client.begin_task(&mut objects.ledger, &objects.settings, self.now);
+            }
         }
         match client.steps.pop_front_if(|_| client.call.is_none()) {
             Some(Step::Stall(time)) => self.queue.plan(self.now + time, Event::Object(ObjectEvent::Wake(index))),

@@ -40,6 +40,8 @@ pub struct ObjectCounts {
     pub due: u64,
     /// Writes that were refused for lack of space.
     pub no_space: u64,
+    /// Increments that were acknowledged.
+    pub increments: u64,
 }
 
 impl ObjectCounts {
@@ -52,6 +54,7 @@ impl ObjectCounts {
         self.replaced += other.replaced;
         self.due += other.due;
         self.no_space += other.no_space;
+        self.increments += other.increments;
     }
 }
 

@@ -46,6 +46,7 @@ impl Objects {
             (Step::Delete { key, if_version }, _) => {
                 return self.record_write(client, (*key, None), *if_version, times, outcome);
             }
+            (Step::Update(update), _) => return self.updates.record(*update, times, outcome),
             (_, Outcome::Refused | Outcome::Unknown) => return Ok(()),
             (_, Outcome::Response { body, value }) => (body, value),
         };

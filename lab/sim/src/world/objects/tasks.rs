@@ -12,6 +12,7 @@ use super::{
     client::Client,
     clocks::true_ms,
     ledger::{Ledger, WRITE_NUMBER, Write},
+    updates::UpdateStep,
 };
 use crate::{
     random::Random,
@@ -65,6 +66,7 @@ pub(super) enum Step {
     },
     Scan,
     List,
+    Update(UpdateStep),
 }
 
 impl Step {
@@ -115,6 +117,7 @@ impl Step {
                 let range = (part.range.start as u64..part.range.end as u64).into();
                 ObjectRequest::ReadChunk { key: key_of(write), run: part.run, index: part.index, range }.into()
             }
+            Self::Update(update) => update.request(request_id),
             Self::Scan => ListRequest { limit: 100, delimiter: Some("".into()), ..ListRequest::default() }.into(),
             Self::List => ListRequest { limit: 100, ..ListRequest::default() }.into(),
         }

@@ -184,7 +184,7 @@ impl Session {
     }
 
     async fn list(&self, prefix: &str) -> CliResult {
-        let (keys, more) = ls::keys(self.client(), prefix, usize::MAX).await?;
+        let (keys, more) = ls::keys(self.client(), prefix, None, usize::MAX).await?;
         if self.json() {
             output::json_line(&json!({"keys": keys, "more": more}))?;
             return Ok(Exit::Done);

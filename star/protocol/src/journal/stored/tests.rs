@@ -171,6 +171,13 @@ fn records_of_writes_match_the_checked_in_bytes() {
         assert_eq!(encode(|journal| journal.add(&record, b"value")), bytes, "{name}");
         writes.push((stamp, head.map(|head| WriteHead { value_bytes: 5, pass_on: PassOn::No, ..head })));
     }
+    for (name, stamp, head) in [
+        ("incremented", written, Some(WriteHead { condition: Condition::Incremented(-3), ..head() })),
+        ("repeated_sum", Stamp { repeat: true, ..stamp(Outcome::Number(-3)) }, None),
+    ] {
+        let record = Record::Star(STAR, Change::Ready(stamp, head.as_ref().map(Into::into)));
+        assert_eq!(encode(|journal| journal.add(&record, b"value")), checked_in(name), "{name}");
+    }
     let mut bytes = Vec::new();
     put_batch(&mut bytes, STAR, |out| {
         for (stamp, head) in &writes {
