@@ -13,8 +13,10 @@ import functools
 import hashlib
 import os
 import pickle
+import re
 import shutil
-from collections.abc import Collection
+from collections import deque
+from collections.abc import Collection, Iterator
 from contextvars import ContextVar
 from datetime import UTC, datetime
 from glob import has_magic
@@ -26,8 +28,9 @@ from fsspec.core import get_compression
 from fsspec.spec import AbstractFileSystem
 from fsspec.utils import stringify_path
 
+from ._native import Cache
 from .client import CacheOption, Client, Transport, connect
-from .errors import FileConflictError, FolderError, not_found
+from .errors import FileConflictError, FolderError, StarError, UnavailableError, not_found
 from .file_reads import ObjectFile, ReadFile, open_object, read_range
 from .file_writes import BUFFER_BYTES, CompressedFile, FileTransaction, NewFile
 from .options import WriteOptions
@@ -44,6 +47,10 @@ _pickled_client: ContextVar[bytes | None] = ContextVar("pickled_client", default
 # Libraries pass these to any file system, and no result depends on them. pandas retries with `anon` after a refusal.
 _SYSTEM_HINTS = ("use_listings_cache", "listings_expiry_time", "max_paths", "asynchronous", "loop", "anon")
 _FILE_HINTS = ("block_size", "cache_type", "cache_options", "fill_cache", "size", "callback", "batch_size", "refresh")
+
+#: The most files of one batch of `cat` and `pipe`, and the most bytes that `pipe` collects for one.
+BATCH_FILES = 1000
+BATCH_BYTES = 4 << 20
 
 atexit.register(wait_for_pyarrow)
 
@@ -137,7 +144,7 @@ class StarFileSystem(AbstractFileSystem):  # type: ignore[misc]
         path = self._strip_protocol(path)
         prefix = f"{path}/" if path else ""
         found: dict[str, dict[str, Any]] = {}
-        for one in self.client.scan(prefix, "/" if maxdepth == 1 else ""):
+        for one in self.client.scan(options.get("_prefix", prefix), "/" if maxdepth == 1 else ""):
             names = one.key[len(prefix) :].split("/")
             if names[-1] and not one.key.startswith("/") and len(names) <= (maxdepth or len(names)):
                 found[one.key] = _details(one)
@@ -147,6 +154,11 @@ class StarFileSystem(AbstractFileSystem):  # type: ignore[misc]
         if (file := self._stat(path)) is not None:
             found[path] = _details(file)
         return dict(sorted(found.items())) if detail else sorted(found)
+
+    def glob(self, path: str, maxdepth: int | None = None, **options: Any) -> Any:  # noqa: ANN401
+        """Finds files and folders by a pattern. It lists only the keys that begin as the pattern does."""
+        literal = re.split(r"[*?[]", self._strip_protocol(path), maxsplit=1)[0]
+        return super().glob(path, maxdepth, **options, _prefix=literal)
 
     def info(self, path: str, **options: Any) -> dict[str, Any]:  # noqa: ANN401
         """Returns the name, size and type of a file or folder, and the version and attributes of a file."""
@@ -197,14 +209,94 @@ class StarFileSystem(AbstractFileSystem):  # type: ignore[misc]
         """Returns 128 bits of `ukey` as a number."""
         return int(self.ukey(path)[:32], 16)
 
+    def cat(self, path: Any, recursive: bool = False, on_error: str = "raise", **options: Any) -> Any:  # noqa: ANN401
+        """Returns the bytes of a file, or those of several by their paths. It reads whole files in batches."""
+        # Batches bypass a cache.
+        if options.keys() - set(_FILE_HINTS) or isinstance(self.client._cache, Cache):
+            return super().cat(path, recursive, on_error, **options)
+        # fsspec has the rules for the paths. With `_lists`, `cat_file` returns its path.
+        paths = super().cat(path, recursive, _lists=True)
+        if isinstance(paths, str):
+            return self.cat_file(paths)
+        found: dict[str, bytes | Exception] = {}
+        for key, result in self._read_many(list(paths)):
+            if isinstance(result, bytes) or on_error == "return":
+                found[key] = result
+            elif on_error == "raise":
+                raise result
+        return found
+
+    def _read_many(self, keys: list[str]) -> Iterator[tuple[str, bytes | Exception]]:
+        """Yields each key with the result or the exception of `cat_file`."""
+        for start in range(0, len(keys), BATCH_FILES):
+            batch = keys[start : start + BATCH_FILES]
+            try:
+                objects = deque(self.client.get_many(batch))
+            except UnavailableError as error:
+                yield from ((key, error) for key in batch)
+                continue
+            except (StarError, ValueError):
+                # Single reads tell which keys are refused.
+                objects = deque()
+            for key in batch:
+                # Each object is freed once it is copied.
+                found = objects.popleft() if objects else None
+                try:
+                    yield key, self.cat_file(key) if found is None else bytes(found)
+                except Exception as error:
+                    yield key, error
+
     def cat_file(self, path: str, start: int | None = None, end: int | None = None, **options: Any) -> bytes:  # noqa: ANN401
         """Returns the bytes of a file, or the range from `start` to `end`."""
+        if "_lists" in options:
+            return cast("bytes", path)
         _refuse_others(options, _FILE_HINTS, "a read takes none")
         key = self._strip_protocol(path)
         found = read_range(self.client, key, start, end) if key else None
         if found is None:
             raise self._no_file(key)
         return found
+
+    def pipe(self, path: Any, value: bytes | None = None, **options: Any) -> None:  # noqa: ANN401
+        """Writes a file, or those of a dictionary. Without options, it writes small files in batches."""
+        if not isinstance(path, dict) or self._intrans or options.keys() - set(_FILE_HINTS):
+            super().pipe(path, value, **options)
+            return
+        batch: dict[str, bytes] = {}
+        batch_bytes = 0
+        for name, data in path.items():
+            key = self._strip_protocol(name)
+            is_small = bool(key) and isinstance(data, bytes | bytearray) and len(data) <= BATCH_BYTES
+            if not is_small or len(batch) == BATCH_FILES or batch_bytes + len(data) > BATCH_BYTES:
+                self._write_many(batch)
+                batch, batch_bytes = {}, 0
+            if is_small:
+                batch[key] = bytes(data)
+                batch_bytes += len(data)
+            else:
+                self.pipe_file(key, data, **options)
+        self._write_many(batch)
+
+    def _write_many(self, batch: dict[str, bytes]) -> None:
+        """Writes files in one call, and raises what `pipe_file` would."""
+        if not batch:
+            return
+        for key in batch if self._made else ():
+            self._forget_folders(key)
+        try:
+            self.client.set_many(batch)
+            return
+        except UnavailableError:
+            raise
+        except (StarError, ValueError):
+            pass
+        # Single writes store the files before the refused one, and name that.
+        for key, data in batch.items():
+            self.pipe_file(key, data)
+
+    def _forget_folders(self, key: str) -> None:
+        """Records that the folders above a file are no longer empty."""
+        self._made -= {key[:at] for at, letter in enumerate(key) if letter == "/"}
 
     def pipe_file(self, path: str, value: bytes, mode: str = "overwrite", **options: Any) -> None:  # noqa: ANN401
         """Writes a file."""
@@ -370,7 +462,7 @@ class StarFileSystem(AbstractFileSystem):  # type: ignore[misc]
         _refuse_others(options, [*names, *_FILE_HINTS], f"a write takes {', '.join(names)}")
         if not key:
             raise self._no_file(key)
-        self._made -= {key[:at] for at, letter in enumerate(key) if letter == "/"}
+        self._forget_folders(key)
         if mode == "xb" and (found := self._stat(key)) is not None:
             raise FileConflictError(key, found.version)
         old = open_object(self.client, key, self.blocksize) if mode == "ab" else None
