@@ -2,7 +2,7 @@
 
 use std::{
     fs::{File, Metadata},
-    io::{self, ErrorKind},
+    io::{self, ErrorKind, Write},
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
@@ -17,7 +17,12 @@ use star_core::{
 };
 use tokio::task::JoinSet;
 
-use super::{SCHEME, directory::Confined, files::FileState, report::Report};
+use super::{
+    SCHEME,
+    directory::{Confined, NewFile},
+    files::FileState,
+    report::Report,
+};
 use crate::{
     atomic_file::SyncingFile,
     error::{CliError, CliResult},
@@ -28,6 +33,9 @@ use crate::{
 
 /// What an upload or a download in chunks buffers at most.
 const STREAM_BUFFER_BYTES: u64 = 20 << 20;
+
+/// A download of up to this size is created, written and synced in one step. Each step is a hand-over between threads.
+const SMALL_BYTES_MAX: u64 = 256 << 10;
 
 /// A file is read only when its modification time is this old. A later write then changes that time, in spite of the kernel's coarse
 /// clock, so the next `sync` notices it.
@@ -277,31 +285,59 @@ impl Context {
 
     async fn download(&self, key: &str, info: &ObjectInfo, target: &Confined) -> Result<Outcome, CliError> {
         let [inspected, compared, created] = [(); 3].map(|()| target.clone());
-        let existing = match blocking(move || inspected.metadata()).await {
-            Ok(existing) => existing,
-            Err(error) => {
-                return match error.kind() {
-                    ErrorKind::Unsupported | ErrorKind::InvalidFilename => Ok(Outcome::Unsupported(error.to_string())),
-                    ErrorKind::NotADirectory | ErrorKind::IsADirectory => Ok(Outcome::Blocked(error.to_string())),
-                    _ => Err(error.into()),
-                };
+        if self.compare != Compare::Never || self.dry_run {
+            let existing = match blocking(move || inspect(&inspected)).await? {
+                Ok(existing) => existing,
+                Err(skipped) => return Ok(skipped),
+            };
+            if let Some(found) = &existing
+                && self.is_unchanged(key, info, FileState::of(found), blocking(move || compared.open())).await?
+            {
+                return Ok(Outcome::Unchanged);
             }
-        };
-        if let Some(found) = &existing
-            && self.is_unchanged(key, info, FileState::of(found), blocking(move || compared.open())).await?
-        {
-            return Ok(Outcome::Unchanged);
         }
         if self.dry_run {
             return Ok(Outcome::Copied(info.size));
         }
         let Some(mut download) = self.open(key).await? else { return Ok(Outcome::Vanished) };
-        let new = blocking(move || created.create(existing.as_ref())).await?;
+        let (length, modified) = (download.length(), download.info().modified());
+        if length <= SMALL_BYTES_MAX {
+            let bytes = self.interrupt.guard(async { Ok(download.read_all().await?) }).await?;
+            let written = blocking(move || match create(&created)? {
+                Ok(mut new) => {
+                    new.file.write_all(&bytes).and_then(|()| new.finish(modified)).map(|()| Outcome::Copied(length))
+                }
+                Err(skipped) => Ok(skipped),
+            });
+            let outcome = written.await?;
+            self.progress.inc(length);
+            return Ok(outcome);
+        }
+        let new = match blocking(move || create(&created)).await? {
+            Ok(new) => new,
+            Err(skipped) => return Ok(skipped),
+        };
         let output = SyncingFile::new(new.file.try_clone()?);
         self.interrupt.guard(download.write_to(output, "the file", &self.progress)).await?;
-        let modified = download.info().modified();
         blocking(move || new.finish(modified)).await?;
-        Ok(Outcome::Copied(download.length()))
+        Ok(Outcome::Copied(length))
+    }
+}
+
+/// Returns the metadata of a download's target if that exists, or else the reason to skip it.
+fn inspect(target: &Confined) -> io::Result<Result<Option<Metadata>, Outcome>> {
+    target.metadata().map(Ok).or_else(|error| match error.kind() {
+        ErrorKind::Unsupported | ErrorKind::InvalidFilename => Ok(Err(Outcome::Unsupported(error.to_string()))),
+        ErrorKind::NotADirectory | ErrorKind::IsADirectory => Ok(Err(Outcome::Blocked(error.to_string()))),
+        _ => Err(error),
+    })
+}
+
+/// Creates the file that will replace a download's target, or returns the reason to skip it.
+fn create(target: &Confined) -> io::Result<Result<NewFile, Outcome>> {
+    match inspect(target)? {
+        Ok(existing) => target.create(existing.as_ref()).map(Ok),
+        Err(skipped) => Ok(Err(skipped)),
     }
 }
 
