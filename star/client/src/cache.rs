@@ -6,9 +6,12 @@ mod directory;
 mod download;
 mod entry;
 mod eviction;
+mod file_system;
 mod folder;
 mod held_file;
+mod queue;
 mod read;
+mod records;
 
 use std::{
     env, io,
@@ -22,13 +25,14 @@ use std::{
 use serde::Serialize;
 use star_core::size::parse_size;
 
-use self::directory::Directory;
 pub(crate) use self::read::CacheRead;
+use self::{directory::Directory, entry::Entry};
 pub use self::{
-    entry::CachedFile,
+    entry::{CachedFile, ContentId},
     folder::{Folder, FolderFile},
     read::{ContentLabel, SharedObject},
 };
+use crate::StarClient;
 
 const DIRECTORY_VARIABLE: &str = "STAR_CACHE_DIR";
 const SIZE_VARIABLE: &str = "STAR_CACHE_SIZE";
@@ -150,6 +154,7 @@ impl Cache {
         self.with_directory(|directory| {
             let locked = directory.lock()?;
             eviction::clear(&locked)?;
+            records::trim(&locked, 0)?;
             eviction::usage(&locked, self.bytes_max)
         })
     }
@@ -180,5 +185,37 @@ impl Cache {
     pub fn folder(&self, files: &[FolderFile<'_>]) -> Result<Folder, CacheError> {
         self.with_directory(|directory| folder::create(self, directory, files))
             .inspect_err(|error| self.warn_once(error))
+    }
+
+    /// Returns the cached file with the bytes of `file`, whose path is ignored. It blocks while it writes that.
+    #[doc(hidden)]
+    pub fn store(&self, file: &FolderFile<'_>) -> Result<CachedFile, CacheError> {
+        let stored = folder::store(self, &Directory::below(&self.directory), file);
+        stored.map_err(|cause| self.unusable(cause)).inspect_err(|error| self.warn_once(error))
+    }
+
+    /// Returns the id of a client's cluster, which is a part of the names of its cached files.
+    #[doc(hidden)]
+    pub fn cluster_of(client: &StarClient) -> Option<String> {
+        client.router().servers().directory().cluster.as_ref().map(|state| state.cluster.clone())
+    }
+
+    /// Returns a cached file, without asking a server.
+    #[doc(hidden)]
+    pub fn open(&self, id: &ContentId, size: u64) -> Result<Option<CachedFile>, CacheError> {
+        let opened = Entry::by_id(id, size).and_then(|entry| entry.open(&Directory::below(&self.directory)));
+        opened.map_err(|cause| self.unusable(cause))
+    }
+
+    /// Stores a small record, such as a revision's manifest, in a group.
+    #[doc(hidden)]
+    pub fn save_record(&self, group: &str, record: &[u8]) -> Result<(), CacheError> {
+        self.with_directory(|directory| records::save(directory, group, record))
+    }
+
+    /// Returns the records of a group, the last saved one first.
+    #[doc(hidden)]
+    pub fn records(&self, group: &str) -> Result<Vec<Vec<u8>>, CacheError> {
+        records::read(&Directory::below(&self.directory), group).map_err(|cause| self.unusable(cause))
     }
 }

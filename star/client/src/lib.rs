@@ -46,7 +46,7 @@ mod write_route;
 pub use blocking::{BlockingClient, BlockingReader, BlockingWriter};
 pub use cache::{Cache, CacheError, CacheUsage};
 #[doc(hidden)]
-pub use cache::{CachedFile, ContentLabel, Folder, FolderFile, SharedObject};
+pub use cache::{CachedFile, ContentId, ContentLabel, Folder, FolderFile, SharedObject};
 pub use client::StarClient;
 pub use error::ClientError;
 pub use list::{Listing, Page};

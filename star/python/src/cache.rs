@@ -2,14 +2,15 @@
 
 use std::{collections::BTreeMap, ffi::CString, io, path::PathBuf};
 
+use bytes::Bytes;
 use pyo3::{
     exceptions::{PyRuntimeWarning, PyValueError},
     prelude::*,
 };
-use star_client::{CacheError, CacheUsage, FolderFile, SharedObject};
-use star_core::size::parse_size;
+use star_client::{CacheError, CacheUsage, CachedFile, ContentId, FolderFile, SharedObject};
+use star_core::{Version, size::parse_size, store::Encoding};
 
-use crate::object::Object;
+use crate::{client::Client, object::Object};
 
 /// A directory in which the processes of a user share copies of large objects.
 #[pyclass(frozen, module = "starstore")]
@@ -36,6 +37,28 @@ fn fields(usage: Result<CacheUsage, CacheError>) -> PyResult<BTreeMap<&'static s
         ("bytes_in_use", usage.bytes_in_use),
         ("bytes_max", usage.bytes_max),
     ]))
+}
+
+/// What identifies a file's bytes: the cluster, the scope and the digest.
+struct Id(ContentId);
+
+impl FromPyObject<'_, '_> for Id {
+    type Error = PyErr;
+
+    fn extract(tuple: Borrowed<'_, '_, PyAny>) -> PyResult<Self> {
+        let (cluster, scope, value) = tuple.extract()?;
+        Ok(Self(ContentId { cluster, scope, value }))
+    }
+}
+
+fn folder_file<'a>(path: &'a str, object: &'a Object, id: Option<&'a Id>, is_executable: bool) -> FolderFile<'a> {
+    FolderFile { path, bytes: object.object(), cached: object.file(), id: id.map(|id| &id.0), is_executable }
+}
+
+fn mapping_of(file: CachedFile, version: Version) -> Object {
+    let value = Bytes::from_owner(file.clone()).into();
+    let object = star_client::Object { value, version, encoding: Encoding::Raw }.into();
+    SharedObject { object, file: Some(file) }.into()
 }
 
 #[pymethods]
@@ -74,19 +97,47 @@ impl Cache {
 
     /// Returns a read-only folder with these objects at these paths. The flag marks an executable.
     #[allow(clippy::needless_pass_by_value, reason = "PyO3 converts a list to a vector")]
-    fn _folder(&self, py: Python<'_>, files: Vec<(String, Py<Object>, bool)>) -> PyResult<Folder> {
+    fn _folder(&self, py: Python<'_>, files: Vec<(String, Py<Object>, Option<Id>, bool)>) -> PyResult<Folder> {
         let files: Vec<FolderFile<'_>> = files
             .iter()
-            .map(|(path, object, is_executable)| FolderFile {
-                path,
-                bytes: object.get().object(),
-                cached: object.get().file(),
-                is_executable: *is_executable,
-            })
+            .map(|(path, object, id, is_executable)| folder_file(path, object.get(), id.as_ref(), *is_executable))
             .collect();
         let folder = py.detach(|| self.0.folder(&files));
         warn_if_unusable(py, &self.0)?;
         folder.map(Folder).map_err(|error| raise(&error))
+    }
+
+    /// Returns an object with the same bytes and version that maps a cached file, or `None` if the cache cannot take it.
+    #[allow(clippy::needless_pass_by_value, reason = "PyO3 converts a tuple to an owned value")]
+    fn _store(&self, py: Python<'_>, object: &Object, id: Option<Id>, is_executable: bool) -> PyResult<Option<Object>> {
+        let file = folder_file("", object, id.as_ref(), is_executable);
+        let stored = py.detach(|| self.0.store(&file));
+        warn_if_unusable(py, &self.0)?;
+        Ok(stored.ok().map(|file| mapping_of(file, object.object().version())))
+    }
+
+    /// Returns a cached file as an object of version 0, without asking a server.
+    #[allow(clippy::needless_pass_by_value, reason = "PyO3 converts a tuple to an owned value")]
+    fn _open(&self, py: Python<'_>, id: Id, size: u64) -> PyResult<Option<Object>> {
+        let file = py.detach(|| self.0.open(&id.0, size)).map_err(|error| raise(&error))?;
+        Ok(file.map(|file| mapping_of(file, Version(0))))
+    }
+
+    /// Returns the id of a client's cluster.
+    #[staticmethod]
+    fn _cluster_of(py: Python<'_>, client: &Client) -> PyResult<Option<String>> {
+        let connection = client.open(py)?;
+        Ok(py.detach(|| connection.client().ok().and_then(star_client::Cache::cluster_of)))
+    }
+
+    /// Stores a small record in a group.
+    fn _save_record(&self, py: Python<'_>, group: &str, record: &[u8]) -> PyResult<()> {
+        py.detach(|| self.0.save_record(group, record)).map_err(|error| raise(&error))
+    }
+
+    /// Returns the records of a group, the last saved one first.
+    fn _records(&self, py: Python<'_>, group: &str) -> PyResult<Vec<Vec<u8>>> {
+        py.detach(|| self.0.records(group)).map_err(|error| raise(&error))
     }
 
     fn __getnewargs__(&self) -> (PathBuf, Option<u64>) {

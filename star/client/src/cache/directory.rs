@@ -1,14 +1,17 @@
 //! The layout of a cache's directory, who may use it, and the lock under which names appear and disappear.
 //!
 //! ```text
-//! user-UID/lock               also holds an upper bound of the bytes in use
+//! user-UID/lock               also holds the counters of eviction
+//! user-UID/queue              the next files to evict
+//! user-UID/in-use             a sample of the files and folders that the last scan found in use
 //! user-UID/objects/NAME       a complete file
 //! user-UID/downloads/NAME.N   a file that is being written
 //! user-UID/folders/NAME/      hard links to complete files
+//! user-UID/records/NAME       the manifest of a revision
 //! ```
 
 use std::{
-    fs::{self, DirBuilder, File, Permissions, TryLockError},
+    fs::{self, DirBuilder, File, FileTimes, Permissions, TryLockError},
     io,
     ops::Deref,
     os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt, PermissionsExt},
@@ -19,12 +22,11 @@ use std::{
 use rustix::process::geteuid;
 use star_core::Clock;
 
+use super::{entry::wall_time, file_system};
+
 /// The lock is held only briefly, so a longer wait means that its holder is stopped.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(2);
-
-/// The types of NFS, CIFS, SMB2, Ceph, Lustre and GPFS. There, another machine's eviction or an outage makes a mapping raise `SIGBUS`.
-const NETWORK_FILE_SYSTEMS: [u32; 6] = [0x6969, 0xff53_4d42, 0xfe53_4d42, 0x00c3_6400, 0x0bd0_0bd0, 0x4750_4653];
 
 /// One user's part of a cache.
 #[derive(Clone, Debug)]
@@ -49,7 +51,7 @@ impl Directory {
         if !found.is_dir() || found.uid() != geteuid().as_raw() {
             return Err(io::Error::other(format!("{} is a link, or belongs to another user", directory.0.display())));
         }
-        if NETWORK_FILE_SYSTEMS.contains(&(rustix::fs::statfs(&directory.0)?.f_type as u32)) {
+        if file_system::is_remote(&directory.0)? {
             return Err(io::Error::other("it is on a network file system, and needs a local one"));
         }
         // Kubernetes opens a volume's files to a group at each mount.
@@ -72,6 +74,14 @@ impl Directory {
         self.0.join("folders")
     }
 
+    pub(super) fn records(&self) -> PathBuf {
+        self.0.join("records")
+    }
+
+    pub(super) fn root(&self) -> &Path {
+        &self.0
+    }
+
     /// Returns the free bytes of the file system.
     pub(super) fn available_bytes(&self) -> io::Result<u64> {
         let found = rustix::fs::statvfs(&self.0)?;
@@ -79,15 +89,29 @@ impl Directory {
         Ok(if found.f_blocks == 0 { u64::MAX / 2 } else { found.f_bavail.saturating_mul(found.f_frsize) })
     }
 
+    /// Opens the lock's file for writing.
+    fn open_lock(&self) -> io::Result<File> {
+        File::options().read(true).write(true).create(true).truncate(false).mode(0o600).open(self.0.join("lock"))
+    }
+
+    /// Sets the access time of a cached file, by which it is evicted. If that fails, the file is only evicted too early.
+    pub(super) fn record_use(&self, file: &File) {
+        if !file_system::may_be_layered(file) || self.is_in_upper_layer(file).unwrap_or(false) {
+            let _ = file.set_times(FileTimes::new().set_accessed(wall_time()));
+        }
+    }
+
+    /// Returns whether a file is certainly not in an image's layer, from which any change would copy it whole.
+    ///
+    /// Opening the lock for writing creates it in the upper layer. That precedes every download there, and follows the image's files.
+    fn is_in_upper_layer(&self, file: &File) -> io::Result<bool> {
+        Ok(file.metadata()?.created()? >= self.open_lock()?.metadata()?.created()?)
+    }
+
     /// Blocks until it has the lock.
     pub(super) fn lock(&self) -> io::Result<Locked<'_>> {
-        let file = File::options()
-            .read(true)
-            .write(true)
-            .create(true)
-            .truncate(false)
-            .mode(0o600)
-            .open(self.0.join("lock"))?;
+        // The folders of a read-only cache are still usable.
+        let file = self.open_lock().or_else(|error| File::open(self.0.join("lock")).map_err(|_| error))?;
         let deadline = Clock.now() + LOCK_TIMEOUT;
         while !is_acquired(file.try_lock())? {
             if Clock.now() > deadline {
@@ -106,14 +130,14 @@ pub(super) struct Locked<'a> {
 }
 
 impl Locked<'_> {
-    /// Returns the last value of [`Self::set_used_bytes`].
-    pub(super) fn used_bytes(&self) -> Option<u64> {
-        let mut bytes = [0; 8];
-        self.file.read_exact_at(&mut bytes, 0).ok().map(|()| u64::from_le_bytes(bytes))
+    /// Returns the last value of [`Self::set_counters`].
+    pub(super) fn counters<const N: usize>(&self) -> Option<[u64; N]> {
+        let mut words = [[0; 8]; N];
+        self.file.read_exact_at(words.as_flattened_mut(), 0).ok().map(|()| words.map(u64::from_le_bytes))
     }
 
-    pub(super) fn set_used_bytes(&self, bytes: u64) -> io::Result<()> {
-        self.file.write_all_at(&bytes.to_le_bytes(), 0)
+    pub(super) fn set_counters<const N: usize>(&self, counters: [u64; N]) -> io::Result<()> {
+        self.file.write_all_at(counters.map(u64::to_le_bytes).as_flattened(), 0)
     }
 }
 

@@ -61,7 +61,7 @@ pub(super) fn claim(cache: &Cache, entry: Entry, stall: Duration) -> io::Result<
     // These are a killed download, and a file that somebody has changed.
     unless_missing(fs::remove_file(&path))?;
     unless_missing(fs::remove_file(entry.path(&locked)))?;
-    eviction::reserve(&locked, entry.size, cache.bytes_max)?;
+    eviction::reserve(&locked, entry, cache.bytes_max)?;
     let download = Download::create(directory.clone(), path, entry)?;
     drop(locked);
     download.allocate()?;

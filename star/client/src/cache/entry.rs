@@ -1,7 +1,7 @@
 //! The name of a cached file, and its mapping.
 
 use std::{
-    fs::{self, File, FileTimes, Metadata},
+    fs::{self, File, Metadata},
     io,
     ops::Deref,
     os::unix::fs::MetadataExt,
@@ -27,6 +27,17 @@ pub(super) fn sha256(bytes: &[u8]) -> Sha256 {
     digest(&SHA256, bytes).as_ref().try_into().expect("a digest has 32 bytes")
 }
 
+/// What identifies the bytes of the objects that have one [`ContentLabel`](super::ContentLabel), also without a server.
+#[derive(Clone, Debug)]
+pub struct ContentId {
+    /// The id of their cluster, from [`Cache::cluster_of`](super::Cache::cluster_of).
+    pub cluster: Option<String>,
+    /// The label's scope.
+    pub scope: String,
+    /// The label's value.
+    pub value: String,
+}
+
 /// Identifies the bytes of a cached file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Entry {
@@ -43,6 +54,10 @@ impl Entry {
             digest: sha256(bytes),
             size: bytes.len() as u64,
         }
+    }
+
+    pub(super) fn by_id(id: &ContentId, size: u64) -> io::Result<Self> {
+        Self::by_description(&(&id.cluster, &id.scope, &id.value), size)
     }
 
     /// `description` must differ for any two objects with different bytes.
@@ -90,8 +105,7 @@ impl Entry {
         if !self.is_locked_as(&file, &path)? {
             return Ok(None);
         }
-        // Without this, as on a file system that has become read-only, the file is only evicted too early.
-        let _ = file.set_times(FileTimes::new().set_accessed(wall_time()));
+        directory.record_use(&file);
         // The mapping keeps the open file, and so its lock. That holds in forked children too, and takes no descriptor.
         let bytes = map_immutable(&file)?;
         Ok(Some(CachedFile(Arc::new(Mapped {

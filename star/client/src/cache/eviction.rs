@@ -1,10 +1,13 @@
 //! Keeps a cache within its size limit, by removing the files that were not used for longest.
+//!
+//! A scan of the directory counts the files, and queues the unused ones by their access times. Misses then evict from that queue, and
+//! scan again only when their own work has amortized the last scan. So a miss costs the same in a cache of any size.
 
 use std::{
+    cmp::Reverse,
     fs, io,
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
-    time::SystemTime,
 };
 
 use star_core::collections::Set;
@@ -12,22 +15,69 @@ use star_core::collections::Set;
 use super::{
     CacheUsage,
     directory::{Locked, is_in_use, remove_if_unused, unless_missing},
+    entry::Entry,
     folder,
+    queue::{self, Candidate, Queue, access_time},
 };
 
 /// A file counts as a multiple of this, and never as nothing.
 const BLOCK_BYTES: u64 = 4096;
-/// Beside a download of this size, listing the directory costs little.
-const LIST_FROM_BYTES: u64 = 16 << 20;
+/// A download of this size may scan although it fits, which removes killed downloads.
+const SCAN_FROM_BYTES: u64 = 16 << 20;
+/// A scan of so many files needs no amortization.
+const FREE_SCAN_FILES: u64 = 64;
+/// Each miss and each step in the queue amortize the scan of this many files. A miss adds one file for every so many bytes.
+const FILES_PER_STEP: u64 = 4;
+const BYTES_PER_FILE: u64 = 16 << 10;
+/// How many files in use, and how many folders, a miss checks for their release before it fails without a scan.
+const SAMPLE_MAX: usize = 8;
 
 struct Listed {
     path: PathBuf,
     inode: u64,
     bytes: u64,
-    used_at: SystemTime,
+    used_at: u64,
 }
 
-fn occupied(size: u64) -> u64 {
+/// The counters that the processes of a cache share.
+#[derive(Default)]
+struct Counters {
+    /// An upper bound of the bytes of all files.
+    used_bytes: u64,
+    /// The bytes that the last scan found in use.
+    bytes_in_use: u64,
+    /// The files of the last scan that are not amortized yet.
+    scan_debt: u64,
+    /// The offset of the next candidate in the queue.
+    queue_offset: u64,
+}
+
+impl Counters {
+    fn read(locked: &Locked<'_>) -> Option<Self> {
+        let [used_bytes, bytes_in_use, scan_debt, queue_offset] = locked.counters()?;
+        Some(Self { used_bytes, bytes_in_use, scan_debt, queue_offset })
+    }
+
+    fn write(&self, locked: &Locked<'_>) -> io::Result<()> {
+        locked.set_counters([self.used_bytes, self.bytes_in_use, self.scan_debt, self.queue_offset])
+    }
+
+    fn amortize(&mut self, files: u64) {
+        self.scan_debt = self.scan_debt.saturating_sub(files);
+    }
+
+    /// Returns whether a new file fits without an eviction.
+    fn has_space(&self, bytes: u64, limit: u64) -> bool {
+        self.used_bytes.saturating_add(bytes) <= limit
+    }
+
+    /// Returns whether a new file would fit after all evictions.
+    fn may_get_space(&self, bytes: u64, limit: u64) -> bool {
+        self.bytes_in_use.saturating_add(bytes) <= limit
+    }
+}
+
+pub(super) fn occupied(size: u64) -> u64 {
     size.max(1).next_multiple_of(BLOCK_BYTES)
 }
 
@@ -38,7 +88,7 @@ fn list(directory: &Path) -> io::Result<Vec<Listed>> {
         // A failed download removes its file without the lock.
         if let Some(found) = unless_missing(entry.metadata())?.filter(fs::Metadata::is_file) {
             let bytes = occupied(found.len());
-            files.push(Listed { path: entry.path(), inode: found.ino(), bytes, used_at: found.accessed()? });
+            files.push(Listed { path: entry.path(), inode: found.ino(), bytes, used_at: access_time(&found) });
         }
     }
     Ok(files)
@@ -54,16 +104,14 @@ fn total(files: &[Listed]) -> u64 {
     files.iter().map(|file| file.bytes).sum()
 }
 
-/// Returns the files that no process maps or writes, and that no folder in use links to.
-fn unused(locked: &Locked<'_>, files: Vec<Listed>) -> io::Result<Vec<Listed>> {
+/// Returns the files that no process maps or writes and no folder in use links to, and the paths of the others that no such folder has.
+fn partition(locked: &Locked<'_>, files: Vec<Listed>) -> io::Result<(Vec<Listed>, Vec<PathBuf>)> {
     let linked: Set<u64> = folder::inodes_in_use(locked)?;
-    let mut unused = Vec::new();
-    for file in files {
-        if !linked.contains(&file.inode) && !is_in_use(&file.path)? {
-            unused.push(file);
-        }
+    let (mut unused, mut held) = (Vec::new(), Vec::new());
+    for file in files.into_iter().filter(|file| !linked.contains(&file.inode)) {
+        if is_in_use(&file.path)? { held.push(file.path) } else { unused.push(file) }
     }
-    Ok(unused)
+    Ok((unused, held))
 }
 
 /// Returns the size limit of a cache that has `used_bytes`. It never takes the last twentieth of the space.
@@ -72,69 +120,118 @@ fn limit(locked: &Locked<'_>, used_bytes: u64, bytes_max: Option<u64>) -> io::Re
     Ok(bytes_max.unwrap_or(space / 2).min(space - space / 20))
 }
 
-/// Makes space for a new file. If that is impossible, it fails without evicting in vain.
-pub(super) fn reserve(locked: &Locked<'_>, size: u64, bytes_max: Option<u64>) -> io::Result<()> {
-    let bytes = occupied(size);
-    if let Some(used) = locked.used_bytes().filter(|_| bytes < LIST_FROM_BYTES)
-        && used.saturating_add(bytes) <= limit(locked, used, bytes_max)?
-        && bytes <= locked.available_bytes()?
-    {
-        return locked.set_used_bytes(used + bytes);
+/// Makes space for a new file. If the files in use leave none, it fails without evicting in vain.
+pub(super) fn reserve(locked: &Locked<'_>, entry: Entry, bytes_max: Option<u64>) -> io::Result<()> {
+    let bytes = occupied(entry.size);
+    let (mut counters, limit) = match evict_from_queue(locked, bytes, bytes_max)? {
+        Some(done) => done,
+        None => evict_by_scan(locked, bytes, bytes_max)?,
+    };
+    if !counters.has_space(bytes, limit) {
+        if counters.scan_debt > 0 {
+            counters.write(locked)?;
+        }
+        let in_use = if counters.may_get_space(bytes, limit) { counters.used_bytes } else { counters.bytes_in_use };
+        let [size, limit, in_use] = [entry.size, limit, in_use].map(|bytes| bytes as f64 / f64::from(1 << 20));
+        let text =
+            format!("{size:.1} MiB do not fit, because it may hold {limit:.1} MiB, and {in_use:.1} MiB are in use");
+        return Err(io::Error::new(io::ErrorKind::StorageFull, text));
     }
+    counters.used_bytes += bytes;
+    counters.write(locked)?;
+    // Without a debt, the next eviction scans anyway.
+    if counters.scan_debt > 0 { queue::push(locked, &Candidate::new_file(entry.name())) } else { Ok(()) }
+}
+
+/// Evicts queued files until `bytes` fit, as far as possible. Returns the counters and the limit, or `None` if a scan is due.
+fn evict_from_queue(locked: &Locked<'_>, bytes: u64, bytes_max: Option<u64>) -> io::Result<Option<(Counters, u64)>> {
+    let Some(mut counters) = Counters::read(locked) else { return Ok(None) };
+    counters.amortize(FILES_PER_STEP + bytes / BYTES_PER_FILE);
+    let limit = limit(locked, counters.used_bytes, bytes_max)?;
+    if counters.scan_debt == 0 && (bytes >= SCAN_FROM_BYTES || !counters.has_space(bytes, limit)) {
+        return Ok(None);
+    }
+    if !counters.has_space(bytes, limit)
+        && counters.may_get_space(bytes, limit)
+        && let Some(mut queue) = Queue::open(locked, counters.queue_offset)?
+    {
+        let mut has_removed_folders = false;
+        while !counters.has_space(bytes, limit)
+            && let Some(candidate) = queue.pop()?
+        {
+            counters.amortize(FILES_PER_STEP);
+            let path = locked.objects().join(&candidate.name);
+            if !has_removed_folders && fs::metadata(&path).is_ok_and(|found| found.nlink() > 1) {
+                folder::remove_unused(locked, 0)?;
+                has_removed_folders = true;
+            }
+            if let Some(found) = unless_missing(fs::metadata(&path))?
+                && candidate.is_untouched(&found)
+                && remove_if_unused(&path)?
+            {
+                counters.used_bytes = counters.used_bytes.saturating_sub(occupied(found.len()));
+            }
+        }
+        counters.queue_offset = queue.offset();
+    }
+    if counters.has_space(bytes, limit) {
+        // The counted files may be gone, and their space taken.
+        return Ok((bytes <= locked.available_bytes()?).then_some((counters, limit)));
+    }
+    Ok((counters.scan_debt > 0 && !queue::has_released_sample(locked)?).then_some((counters, limit)))
+}
+
+/// Counts all files, evicts until `bytes` fit if that is possible, and queues the other unused files. Returns the counters and the limit.
+fn evict_by_scan(locked: &Locked<'_>, bytes: u64, bytes_max: Option<u64>) -> io::Result<(Counters, u64)> {
     for download in list(&locked.downloads())? {
         remove_if_unused(&download.path)?;
     }
     let files = list_all(locked)?;
-    let mut used = total(&files);
-    let limit = limit(locked, used, bytes_max)?;
-    if used + bytes > limit {
-        let mut candidates = unused(locked, files)?;
-        let in_use = used - total(&candidates);
-        let full = |in_use: u64| {
-            let [size, limit, in_use] = [size, limit, in_use].map(|bytes| bytes as f64 / f64::from(1 << 20));
-            let text =
-                format!("{size:.1} MiB do not fit, because it may hold {limit:.1} MiB, and {in_use:.1} MiB are in use");
-            Err(io::Error::new(io::ErrorKind::StorageFull, text))
-        };
-        if in_use + bytes > limit {
-            return full(in_use);
-        }
+    let scan_debt = (files.len() as u64).saturating_sub(FREE_SCAN_FILES);
+    let used_bytes = total(&files);
+    let limit = limit(locked, used_bytes, bytes_max)?;
+    let (mut unused, mut held) = partition(locked, files)?;
+    let mut counters = Counters { used_bytes, bytes_in_use: used_bytes - total(&unused), scan_debt, queue_offset: 0 };
+    // The oldest comes last.
+    unused.sort_by_key(|file| Reverse(file.used_at));
+    if !counters.has_space(bytes, limit) && counters.may_get_space(bytes, limit) {
         // Their links would keep the space. They are quick to make again.
         folder::remove_unused(locked, 0)?;
-        candidates.sort_by_key(|file| file.used_at);
-        // Many small files must not each cost a listing.
-        let target = limit - (limit / 100).min(LIST_FROM_BYTES);
-        let target = if bytes < limit - target { target } else { limit };
-        for file in candidates {
-            if used + bytes <= target {
-                break;
-            }
+        while !counters.has_space(bytes, limit)
+            && let Some(file) = unused.pop()
+        {
             // A reader may have mapped it since the listing.
             if remove_if_unused(&file.path)? {
-                used -= file.bytes;
+                counters.used_bytes -= file.bytes;
             }
         }
-        if used + bytes > limit {
-            return full(used);
-        }
     }
-    locked.set_used_bytes(used + bytes)
+    if scan_debt > 0 {
+        // Names are hashes, so the first ones are a random sample. A download is about to end.
+        held.retain(|path| path.starts_with(locked.objects()));
+        held.sort();
+        held.truncate(SAMPLE_MAX);
+        held.extend(folder::locks_in_use(locked)?.into_iter().take(SAMPLE_MAX));
+        let candidate = |file: &Listed| Some(Candidate::unused(file.path.file_name()?.to_str()?, file.used_at));
+        queue::replace(locked, unused.iter().rev().filter_map(candidate), &held)?;
+    }
+    Ok((counters, limit))
 }
 
 /// Removes all folders and files that are not in use.
 pub(super) fn clear(locked: &Locked<'_>) -> io::Result<()> {
     folder::remove_unused(locked, 0)?;
-    for file in unused(locked, list_all(locked)?)? {
+    for file in partition(locked, list_all(locked)?)?.0 {
         remove_if_unused(&file.path)?;
     }
-    locked.set_used_bytes(total(&list_all(locked)?))
+    Counters { used_bytes: total(&list_all(locked)?), ..Counters::default() }.write(locked)
 }
 
 pub(super) fn usage(locked: &Locked<'_>, bytes_max: Option<u64>) -> io::Result<CacheUsage> {
     let all = list_all(locked)?;
     let files = all.len() as u64;
     let bytes = total(&all);
-    let unused = unused(locked, all)?;
+    let (unused, _) = partition(locked, all)?;
     Ok(CacheUsage {
         files,
         bytes,

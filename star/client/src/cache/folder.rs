@@ -17,7 +17,7 @@ use super::{
     Cache,
     directory::{Directory, Locked, is_in_use, pause, unless_missing},
     download::{Claim, POLL_INTERVAL, STALL_MIN, claim},
-    entry::{CachedFile, Entry, sha256, wall_time},
+    entry::{CachedFile, ContentId, Entry, sha256, wall_time},
     held_file::HeldFile,
 };
 
@@ -36,6 +36,8 @@ pub struct FolderFile<'a> {
     pub bytes: &'a [u8],
     /// The cached file that has these bytes, if there is one.
     pub cached: Option<&'a CachedFile>,
+    /// What identifies these bytes. Without it, they are hashed.
+    pub id: Option<&'a ContentId>,
     /// Whether it can be run. All links share that mode, so `cached` must then be a file that only executables use.
     pub is_executable: bool,
 }
@@ -63,7 +65,8 @@ impl Folder {
     fn open(root: &Path) -> io::Result<Self> {
         let lock = File::open(root.join(LOCK))?;
         lock.lock_shared()?;
-        lock.set_times(FileTimes::new().set_accessed(wall_time()))?;
+        // In a read-only cache this fails, and nothing is evicted either.
+        let _ = lock.set_times(FileTimes::new().set_accessed(wall_time()));
         Ok(Self { path: root.join(FILES), _mapping: map_immutable(&lock)?, lock: HeldFile::new(lock)? })
     }
 }
@@ -74,8 +77,10 @@ pub(super) fn create(cache: &Cache, directory: &Directory, files: &[FolderFile<'
     let mut stored = Vec::new();
     for file in files {
         let cached = store(cache, directory, file)?;
-        if file.is_executable {
-            fs::set_permissions(cached.entry().path(directory), Permissions::from_mode(0o500))?;
+        let path = cached.entry().path(directory);
+        // Even an unchanged mode would copy the file out of an image's layer.
+        if file.is_executable && fs::metadata(&path)?.mode() & 0o100 == 0 {
+            fs::set_permissions(path, Permissions::from_mode(0o500))?;
         }
         stored.push((relative_path(file.path)?, cached));
     }
@@ -97,9 +102,13 @@ pub(super) fn create(cache: &Cache, directory: &Directory, files: &[FolderFile<'
 }
 
 /// Returns the cached file with these bytes, which it writes if necessary.
-fn store(cache: &Cache, directory: &Directory, file: &FolderFile<'_>) -> io::Result<CachedFile> {
+pub(super) fn store(cache: &Cache, directory: &Directory, file: &FolderFile<'_>) -> io::Result<CachedFile> {
     let by_content = || Entry::by_content(file.bytes, file.is_executable);
-    let entry = file.cached.map_or_else(by_content, CachedFile::entry);
+    let entry = match (file.cached, file.id) {
+        (Some(cached), _) => cached.entry(),
+        (None, Some(id)) => Entry::by_id(id, file.bytes.len() as u64)?,
+        (None, None) => by_content(),
+    };
     if let Some(found) = entry.open(directory)? {
         return Ok(found);
     }
@@ -197,6 +206,11 @@ fn folders(locked: &Locked<'_>, in_use: bool) -> io::Result<Vec<PathBuf>> {
         }
     }
     Ok(found)
+}
+
+/// Returns the locked files of all folders in use.
+pub(super) fn locks_in_use(locked: &Locked<'_>) -> io::Result<Vec<PathBuf>> {
+    Ok(folders(locked, true)?.iter().map(|root| root.join(LOCK)).collect())
 }
 
 /// Returns the inodes of the files of all folders in use.

@@ -10,7 +10,8 @@ use std::{
     sync::atomic::{AtomicUsize, Ordering::Relaxed},
 };
 
-const OVERLAYFS: u32 = 0x794c_7630;
+use super::file_system::is_overlayfs;
+
 /// Mapped files take at most so many descriptors, a quarter of the usual limit. Small ones leave half of them to large ones.
 const HELD_MAX: usize = 256;
 const LARGE_BYTES: u64 = 16 << 20;
@@ -36,7 +37,7 @@ impl HeldFile {
     /// Holds a mapped file of `size` bytes if it is on overlayfs. There a mapping keeps the underlying file, and so not the lock.
     pub(super) fn beside_mapping(file: File, size: u64) -> io::Result<Option<Self>> {
         let held_max = if size >= LARGE_BYTES { HELD_MAX } else { HELD_MAX / 2 };
-        let is_held = rustix::fs::fstatfs(&file)?.f_type as u32 == OVERLAYFS && HELD.load(Relaxed) < held_max;
+        let is_held = is_overlayfs(&file) && HELD.load(Relaxed) < held_max;
         is_held.then(|| Self::new(file)).transpose()
     }
 

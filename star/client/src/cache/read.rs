@@ -16,7 +16,7 @@ use super::{
     Cache,
     directory::Directory,
     download::{Claim, Download, POLL_INTERVAL, STALL_MIN, claim},
-    entry::{CachedFile, Entry},
+    entry::{CachedFile, ContentId, Entry},
 };
 use crate::{ClientError, Object, ObjectReader, ObjectRef, StarClient, objects::replaced};
 
@@ -164,13 +164,12 @@ impl<'a> CacheRead<'a> {
     fn identify(&self, head: &Head) -> io::Result<Entry> {
         let Self { client, ref key, label, .. } = *self;
         let ObjectInfo { version, size, modified_ms, .. } = head.info;
-        let directory = client.router().servers().directory();
-        let cluster = directory.cluster.as_ref().map(|state| &state.cluster);
+        let cluster = Cache::cluster_of(client);
         // An object that something else has overwritten lacks the label.
         if let Some(ContentLabel { scope, attribute, value }) = label
             && head.info.attributes.metadata.get(attribute) == Some(value)
         {
-            return Entry::by_description(&(cluster, scope, value), size);
+            return Entry::by_id(&ContentId { cluster, scope: scope.clone(), value: value.clone() }, size);
         }
         if head.runs.is_empty() && modified_ms.is_none() {
             let text = format!("{key:?} has no modification time, so nothing identifies it: write it again");

@@ -11,8 +11,8 @@ Only loading needs PyTorch and transformers. `python -m starstore.huggingface` i
 
 from __future__ import annotations
 
-from .read import RevisionInfo, follow, get, load, revisions
+from .read import RevisionInfo, follow, get, get_cached, load, revisions
 from .revision import Revision
 from .write import delete, push, rollback
 
-__all__ = ["Revision", "RevisionInfo", "delete", "follow", "get", "load", "push", "revisions", "rollback"]
+__all__ = ["Revision", "RevisionInfo", "delete", "follow", "get", "get_cached", "load", "push", "revisions", "rollback"]

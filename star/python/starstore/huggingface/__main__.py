@@ -8,13 +8,14 @@ import re
 import signal
 import sys
 import warnings
+from functools import partial
 from typing import Any
 
 from ..client import Client, connect
 from ..errors import ConflictError, StarError
 from . import delete, push, revisions, rollback
 from .history import not_found
-from .run import run
+from .run import open_folder, run
 
 EPILOG = """\
 examples:
@@ -78,7 +79,9 @@ def make_parser() -> argparse.ArgumentParser:
     action("delete", "delete all revisions")
     summary = "run a command on a revision's folder, whose path replaces {} and is in $STAR_REVISION_PATH"
     add = action("run", summary, "%(prog)s [options] NAME -- COMMAND ...").add_argument
-    add("--revision", help="an id, or its beginning [default: the current revision]")
+    add("--revision", help="an id, or its beginning; it works from the cache in an outage [default: the current one]")
+    add("--include", metavar="PATTERN", action="append", help="fetch only such files, as in 'train/*'; repeatable")
+    add("--exclude", metavar="PATTERN", action="append", help="do not fetch such files; repeatable")
     return parser
 
 
@@ -136,11 +139,12 @@ def main(arguments: list[str]) -> int:
     # An interrupted push deletes its files, and releases its lock.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     settings = {key: getattr(options, key) for key in ("key_file", "timeout", "transport") if key in options}
+    open_store = partial(connect, *filter(None, getattr(options, "connect", "").split(",")), **settings)
     try:
-        store = connect(*filter(None, getattr(options, "connect", "").split(",")), **settings)
         if command:
-            return run(store, options.name, options.revision, command)
-        execute(store, options)
+            opened = open_folder(open_store, options.name, options.revision, options.include, options.exclude)
+            return run(*opened, command)
+        execute(open_store(), options)
     except (StarError, OSError, KeyError, ValueError, ImportError) as error:
         return report(error)
     except KeyboardInterrupt:

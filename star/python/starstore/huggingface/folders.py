@@ -24,6 +24,9 @@ if TYPE_CHECKING:
 VARIABLES = ("STAR_CACHE_DIR", "STAR_CACHE_SIZE", "XDG_CACHE_HOME", "HOME")
 TEMPORARY_PREFIX = "starstore-revision-"
 
+#: What identifies a file's bytes in a cache: the cluster, the scope and the digest.
+ContentId = tuple[str | None, str, str]
+
 
 class Folder(Protocol):
     """A read-only folder. It stays while this object lives, or while a process has inherited its descriptor."""
@@ -39,8 +42,13 @@ class Folder(Protocol):
 def cache_of(store: Client) -> Cache | None:
     """Returns the cache for a client's revisions, or `None` if it is off."""
     if store._cache is None:
-        return _default_cache(tuple(map(os.environ.get, VARIABLES)))
+        return default_cache()
     return None if store._cache is False else store._cache
+
+
+def default_cache() -> Cache | None:
+    """Returns the cache that the environment selects, or `None` if its variables are invalid."""
+    return _default_cache(tuple(map(os.environ.get, VARIABLES)))
 
 
 @functools.cache
@@ -53,12 +61,14 @@ def _default_cache(_environment: tuple[str | None, ...]) -> Cache | None:
         return None
 
 
-def make_folder(cache: Cache | None, files: Mapping[str, Object], executables: Collection[str]) -> Folder:
+def make_folder(
+    cache: Cache | None, files: Mapping[str, Object], ids: Mapping[str, ContentId], executables: Collection[str]
+) -> Folder:
     """Returns a folder with these files."""
     if cache is not None:
         # The cache gives the warning.
         with suppress(OSError):
-            return cache._folder([(path, file, path in executables) for path, file in files.items()])
+            return cache._folder([(path, file, ids.get(path), path in executables) for path, file in files.items()])
     return TemporaryFolder(files, executables)
 
 

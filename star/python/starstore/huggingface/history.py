@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 from ..errors import FormatError
@@ -69,15 +70,20 @@ class State(NamedTuple):
 
     def find(self, name: str, revision: str) -> Published:
         """Returns the kept revision whose id begins with `revision`. Raises `KeyError`, or `ValueError` for several."""
-        if not isinstance(revision, str) or not revision:
-            raise ValueError(f"revision must be an id from revisions(), or its beginning, not {revision!r}")
-        found = [one for one in self.kept if one.id.startswith(revision)]
-        if len({one.id for one in found}) > 1:
-            raise ValueError(f"{revision!r} is ambiguous: {name!r} has {' and '.join(one.id for one in found)}")
-        if not found:
-            kept = ", ".join(one.id for one in self.kept) or "none"
-            raise not_found(revision, f"{name!r} has no revision {revision!r}. It keeps: {kept}.")
-        return found[0]
+        return with_id(name, revision, self.kept)[0]
+
+
+def with_id(name: str, revision: str, kept: Sequence[Published]) -> list[Published]:
+    """Returns the revisions whose id begins with `revision`. Raises `KeyError`, or `ValueError` for several ids."""
+    if not isinstance(revision, str) or not revision:
+        raise ValueError(f"revision must be an id from revisions(), or its beginning, not {revision!r}")
+    found = [one for one in kept if one.id.startswith(revision)]
+    if len({one.id for one in found}) > 1:
+        raise ValueError(f"{revision!r} is ambiguous: {name!r} has {' and '.join(one.id for one in found)}")
+    if not found:
+        ids = ", ".join(one.id for one in kept) or "none"
+        raise not_found(revision, f"{name!r} has no revision {revision!r}. It keeps: {ids}.")
+    return found
 
 
 def not_found(key: str, note: str) -> KeyError:

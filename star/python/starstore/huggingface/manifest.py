@@ -89,6 +89,11 @@ def checked_name(store: Client, name: str | os.PathLike[str]) -> str:
     """Validates the first two arguments of a call, and returns the model's name without a trailing slash."""
     if not isinstance(store, Client):
         raise TypeError(f"store must be a Client, not {type(store).__name__}: with asyncio, pass store.client")
+    return normalized_name(name)
+
+
+def normalized_name(name: str | os.PathLike[str]) -> str:
+    """Validates a model's name, and returns it without a trailing slash."""
     text = os.fspath(name).rstrip("/")
     if not text or "://" in text:
         raise ValueError(

@@ -15,9 +15,9 @@ from ..buffers import aligned_view
 from ..errors import ModelError
 from . import adapters, loading
 from .caller import warn
-from .folders import Folder, keep_alive, make_folder, write_files
+from .folders import ContentId, Folder, keep_alive, make_folder, write_files
 from .plain import MODEL_WEIGHTS
-from .selection import CONFIG, OTHER_FILE_BYTES_MAX, WEIGHT_FILE, select_weights
+from .selection import ADAPTER_CONFIG, CONFIG, OTHER_FILE_BYTES_MAX, WEIGHT_FILE, select_weights
 
 if TYPE_CHECKING:
     import torch
@@ -28,10 +28,12 @@ if TYPE_CHECKING:
 #: A model that shares less than this part of its weights gets a warning, unless the rest is small.
 SHARED_PART_MIN = 0.9
 PRIVATE_BYTES_IGNORED = 1 << 20
+#: The files beside the weights that determine a model.
+MODEL_FILES = (CONFIG, ADAPTER_CONFIG, "generation_config.json")
 
 
 class Revision:
-    """All files of one revision. They stay valid, and keep their space, even after it is replaced."""
+    """The files of one revision. They stay valid, and keep their space, even after it is replaced."""
 
     def __init__(
         self,
@@ -44,6 +46,9 @@ class Revision:
         repository: str | None = None,
         cache: Cache | None = None,
         executables: Collection[str] = (),
+        *,
+        content_ids: Mapping[str, ContentId] | None = None,
+        omitted: Collection[str] = (),
     ) -> None:
         self.name = name
         #: The commit for a model from the hub, and otherwise a hash.
@@ -56,7 +61,10 @@ class Revision:
         self._is_current = is_current
         self._repository = repository
         self._cache = cache
-        self._executables = frozenset(executables)
+        self._executables = frozenset(executables).intersection(files)
+        self._content_ids = content_ids or {}
+        #: The paths that patterns have left out.
+        self._omitted = frozenset(omitted)
         self._folders: dict[tuple[str, ...], Folder] = {}
 
     def __repr__(self) -> str:
@@ -88,6 +96,9 @@ class Revision:
         among them is applied, which needs peft.
         """
         weights = self._weights or self._find_weights()
+        # Without its adapter or its generation settings, a model would load and give other results.
+        if missing := {path for path in self._omitted if path in weights or path in MODEL_FILES}:
+            raise ModelError(f"the patterns leave out {min(missing)!r}, which the model {self.name!r} needs: allow it")
         loading.require("torch", "transformers")
         adapter = adapters.choose(self.name, self.files, options)
         state, shared = self._state_dict(weights)
@@ -139,7 +150,8 @@ class Revision:
         top = f"starstore_{self.id}" if self.id.isalnum() else "starstore"
         if paths not in self._folders:
             files = {f"{top}/{one}": self.files[one] for one in paths}
-            folder = make_folder(self._cache, files, {f"{top}/{one}" for one in self._executables})
+            ids = {f"{top}/{one}": content_id for one, content_id in self._content_ids.items()}
+            folder = make_folder(self._cache, files, ids, {f"{top}/{one}" for one in self._executables})
             # If two threads make one, both return the one that is kept.
             self._folders.setdefault(paths, folder)
         return self._folders[paths], os.path.join(self._folders[paths].path, top)

@@ -6,27 +6,43 @@ import os
 import signal
 import subprocess
 import sys
+from collections.abc import Callable
+from contextlib import closing
 from typing import TYPE_CHECKING
 
-from .read import get
+from ..errors import UnavailableError
+from .manifest import normalized_name
+from .patterns import PathFilter, Patterns
+from .read import get, read_during_outage
 
 if TYPE_CHECKING:
     from ..client import Client
+    from .folders import Folder
 
 FORWARDED = (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 #: A terminal sends these to all processes of its foreground group.
 FROM_KEYBOARD = (signal.SIGINT, signal.SIGQUIT)
 
 
-def run(store: Client, name: str, revision_id: str | None, command: list[str]) -> int:
-    """Closes the client, runs a command with a revision's path in place of `{}`, and returns its exit code."""
-    revision = get(store, name, revision_id)
-    folder, path = revision._folder(tuple(revision.files))
-    environment = os.environ | {"STAR_REVISION_PATH": path, "STAR_REVISION_ID": revision.id}
-    # The command may run for weeks, and its files must not keep their space in the store.
-    del revision
-    store.close()
+def open_folder(
+    connect: Callable[[], Client], name: str, revision_id: str | None, include: Patterns, exclude: Patterns
+) -> tuple[Folder, str, str]:
+    """Returns a revision's folder, its path and its id. The command may run for weeks, so nothing stays pinned."""
+    try:
+        store = connect()
+    except UnavailableError as outage:
+        if revision_id is None:
+            raise
+        revision = read_during_outage(outage, None, normalized_name(name), revision_id, PathFilter(include, exclude))
+    else:
+        with closing(store):
+            revision = get(store, name, revision_id, allow_patterns=include, ignore_patterns=exclude)
+    return *revision._folder(tuple(revision.files)), revision.id
 
+
+def run(folder: Folder, path: str, revision_id: str, command: list[str]) -> int:
+    """Runs a command with a revision's path in place of `{}`, and returns its exit code."""
+    environment = os.environ | {"STAR_REVISION_PATH": path, "STAR_REVISION_ID": revision_id}
     child: subprocess.Popen[bytes] | None = None
     early: list[int] = []
 

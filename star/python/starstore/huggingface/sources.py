@@ -186,6 +186,9 @@ class Stored(Source):
     """A revision that `get` has returned."""
 
     def __init__(self, revision: Revision, all_files: bool) -> None:
+        if revision._omitted:
+            # The copy would have the id of the whole revision.
+            raise ModelError(f"patterns left out files of {revision.name!r}: get it without them, or push its `path`")
         self.files = revision.files
         self.all_files = all_files
         self.origin = repr(revision.name)
