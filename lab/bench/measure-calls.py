@@ -4,7 +4,7 @@
     python3 -m venv V && scripts/python.sh into V && V/bin/pip install fsspec 'redis[hiredis]'
     V/bin/python lab/bench/measure-calls.py target/release/star --minio minio
 
-The exit code is 1 if a target is missed. See DESIGN/benchmarks/calls.md.
+The exit code is 1 if a target is missed. Client and server count together, and a row is the median of the rounds.
 """
 
 from __future__ import annotations
