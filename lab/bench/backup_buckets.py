@@ -9,12 +9,10 @@ from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime, timedelta, timezone
 from typing import Any, NamedTuple
 
-from backup_objects import choose_share, generate, large_sizes
+from backup_objects import NATIVE, choose_share, generate, large_sizes
 from backup_systems import MIB, S3
 from botocore.exceptions import ClientError
 
-# Star's own client writes the objects of this bucket.
-NATIVE = "data"
 PLAIN, VERSIONED, LOCKED = "plain", "versioned", "locked"
 THREADS = 4
 PART_BYTES = 8 * MIB

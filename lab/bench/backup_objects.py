@@ -13,6 +13,8 @@ import numpy as np
 import starstore
 from backup_systems import MIB
 
+# Star's own client writes the objects of this bucket.
+NATIVE = "data"
 TEXT_SHARE = 0.2
 LARGE_BYTES_SHARE = 0.8
 LARGE_BYTES_MIN, LARGE_BYTES_MAX = MIB // 4, 32 * MIB
@@ -71,6 +73,10 @@ class Objects:
         # These of the replaced objects were deleted, and their new values have new keys.
         self.moved: set[int] = set()
         self.written: Batch = {}
+
+    @classmethod
+    def small(cls, seed: int, count: int, mean_bytes: int) -> Objects:
+        return cls(seed, f"{NATIVE}/", count, count * mean_bytes, large_share=0)
 
     def key(self, number: int) -> str:
         return f"{self.prefix}{number * 0x9E3779B97F4A7C15 % 2**64:016x}{'-new' * (number in self.moved)}"

@@ -1,4 +1,4 @@
-"""Runs a closed cluster, a repository on MinIO, and the commands that measure-backup.py measures."""
+"""Runs a closed cluster, a repository on MinIO or in a directory, and the commands that measure-backup.py measures."""
 
 from __future__ import annotations
 
@@ -26,6 +26,8 @@ MIB = 1 << 20
 PASSPHRASE = "the passphrase of a measurement"
 COMMAND_SECONDS = 3600.0
 SAMPLE_SECONDS = 0.02
+GATEWAY = "gateway"
+MEMORY_MIB_MAX = 256
 
 # A client of boto3, which has no types.
 S3 = Any
@@ -71,6 +73,8 @@ class Usage(NamedTuple):
     heap: float
     # The check of the passphrase takes 128 MiB at the start, which would hide any growth below that.
     late_heap: float
+    # All that its `read` and `pread` calls have returned.
+    read_bytes: int
 
     def __str__(self) -> str:
         memory = f"VmHWM {self.resident:.0f} MiB, RssAnon {self.heap:.0f} MiB ({self.late_heap:.0f} in the second half)"
@@ -88,7 +92,7 @@ def measure_command(
     with tempfile.TemporaryFile() as output:
         with child(*words, cwd=directory, env=environment(directory) | variables, stdout=output, stderr=output) as run:
             # The `ru_maxrss` of `wait4` would include the memory that this script had at the fork.
-            while (ended := os.wait4(run.pid, os.WNOHANG))[0] == 0:
+            while not os.waitid(os.P_PID, run.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT):
                 fields = dict(re.findall(r"(\w+):\s+(\d+) kB", Path(f"/proc/{run.pid}/status").read_text()))
                 resident = max(resident, int(fields.get("VmHWM", 0)) / 1024)
                 heaps.append(int(fields.get("RssAnon", 0)) / 1024)
@@ -99,26 +103,32 @@ def measure_command(
                     os.kill(run.pid, signal.SIGKILL)
                     is_killed = True
                 time.sleep(SAMPLE_SECONDS)
+            read_bytes = int(re.findall(r"rchar: (\d+)", Path(f"/proc/{run.pid}/io").read_text())[0])
+            ended = os.wait4(run.pid, 0)
             run.returncode = os.waitstatus_to_exitcode(ended[1])
         if run.returncode != (-signal.SIGKILL if must_die else 0):
             output.seek(0)
             event = "ended before its kill" if must_die else "failed"
             raise OSError(f"{' '.join(words)} {event}, with {run.returncode}: {output.read()[-2000:].decode()}")
     cpu_seconds = ended[2].ru_utime + ended[2].ru_stime
-    return Usage(time.monotonic() - began, cpu_seconds, resident, max(heaps), max(heaps[len(heaps) // 2 :]))
+    late_heap = max(heaps[len(heaps) // 2 :])
+    return Usage(time.monotonic() - began, cpu_seconds, resident, max(heaps), late_heap, read_bytes)
 
 
 class Target:
+    """The place of a repository, and the variables that open it."""
+
+    def __init__(self, url: str) -> None:
+        self.url = url
+        self.variables = {"STAR_REPO_PASSPHRASE": PASSPHRASE, "RESTIC_PASSWORD": PASSPHRASE}
+
+
+class MinioTarget(Target):
     """A bucket on a MinIO of its own."""
 
     def __init__(self, port: int) -> None:
-        self.url = f"http://127.0.0.1:{port}/{BUCKET}"
-        self.variables = {
-            "AWS_ACCESS_KEY_ID": KEY_ID,
-            "AWS_SECRET_ACCESS_KEY": SECRET,
-            "STAR_REPO_PASSPHRASE": PASSPHRASE,
-            "RESTIC_PASSWORD": PASSPHRASE,
-        }
+        super().__init__(f"http://127.0.0.1:{port}/{BUCKET}")
+        self.variables |= {"AWS_ACCESS_KEY_ID": KEY_ID, "AWS_SECRET_ACCESS_KEY": SECRET}
         self.s3 = s3_client(port, KEY_ID, SECRET)
         self.s3.put_bucket_versioning(Bucket=BUCKET, VersioningConfiguration={"Status": "Enabled"})
 
@@ -129,12 +139,12 @@ class Target:
 
 
 @contextlib.contextmanager
-def minio_target(program: str, parent: Path) -> Iterator[Target]:
+def minio_target(program: str, parent: Path) -> Iterator[MinioTarget]:
     with scratch(parent) as directory:
         system = System(directory, "minio", program, free_ports())
         with system.running():
             system.create_bucket()
-            yield Target(system.port)
+            yield MinioTarget(system.port)
 
 
 class Site:
@@ -146,9 +156,13 @@ class Site:
         self.directory = stack.enter_context(scratch(parent))
         self.s3_port = ports[0]
         self.servers = dict(zip("abc"[:servers], ports[1:4]))
-        self.admin_ports = ports[4 : 4 + servers]
+        self.admin_ports = dict(zip(self.servers, ports[4:]))
         self.variables = {"STAR_STORE__DIRECTORY": str(stack.enter_context(scratch("/dev/shm")))}
-        self.pids: list[int] = []
+        self.processes: dict[str, subprocess.Popen[bytes]] = {}
+
+    @property
+    def pids(self) -> list[int]:
+        return [self.processes[name].pid for name in self.servers]
 
     def star(self, *words: str, variables: dict[str, str] | None = None) -> str:
         """Runs a command with the site's configuration and key folder."""
@@ -161,11 +175,11 @@ class Site:
             raise OSError(f"star {' '.join(words)}: {result.stdout[-1000:]}{result.stderr[-1000:]}")
         return result.stdout
 
-    def create(self, memory: str) -> None:
+    def create(self, memory: str, lease: str = "5 s") -> None:
         servers = ", ".join(f'{{ name = "{name}", addr = "127.0.0.1:{port}" }}' for name, port in self.servers.items())
         # All programs share one machine and one disk, so the default lease would expire.
         (self.directory / "config.toml").write_text(
-            f'[cluster]\nname = "site"\nservers = [{servers}]\n[control]\nlease_ttl_ms = "5 s"\n'
+            f'[cluster]\nname = "site"\nservers = [{servers}]\n[control]\nlease_ttl_ms = "{lease}"\n'
             f'[limits]\nmemory_bytes_max = "{memory}"\n'
         )
         self.star("keys", "init")
@@ -173,19 +187,27 @@ class Site:
         self.start_gateway()
 
     def start_servers(self) -> None:
-        for name, port in zip(self.servers, self.admin_ports):
-            self.pids.append(self.spawn(name, "serve", "--name", name, f"--set=admin.listen=127.0.0.1:{port}"))
+        for name in self.servers:
+            self.spawn(name)
+        self.wait_for_servers()
+
+    def wait_for_servers(self) -> None:
         self.wait_for("a", lambda: self.star("status", "--check"))
 
     def start_gateway(self) -> None:
-        self.spawn("gateway", "s3", "--listen", f"127.0.0.1:{self.s3_port}", "--set=admin.listen=off")
-        self.wait_for("gateway", lambda: http_get(self.s3_port, "/readyz") is not None)
+        self.spawn(GATEWAY)
+        self.wait_for(GATEWAY, lambda: http_get(self.s3_port, "/readyz") is not None)
 
-    def spawn(self, name: str, *words: str) -> int:
+    def spawn(self, name: str) -> None:
+        """Starts a server, or the gateway."""
+        if name == GATEWAY:
+            words = ["s3", "--listen", f"127.0.0.1:{self.s3_port}", "--set=admin.listen=off"]
+        else:
+            words = ["serve", "--name", name, f"--set=admin.listen=127.0.0.1:{self.admin_ports[name]}"]
         variables = environment(self.directory) | self.variables
-        with open(self.directory / f"{name}.log", "wb") as log:
+        with open(self.directory / f"{name}.log", "ab") as log:
             process = child(self.program, *words, cwd=self.directory, env=variables, stdout=log, stderr=log)
-            return self.stack.enter_context(process).pid
+            self.processes[name] = self.stack.enter_context(process)
 
     def wait_for(self, name: str, is_ready: Callable[[], object]) -> None:
         if not wait_until(is_ready, READY_SECONDS):
@@ -205,10 +227,20 @@ class Site:
     def init_repository(self, target: Target) -> None:
         self.star("repo", "init", "--repo", target.url, variables=target.variables)
 
+    def directory_repository(self) -> Target:
+        """Creates a repository that ends with the site."""
+        target = Target(str(self.stack.enter_context(scratch(self.directory.parent))))
+        self.init_repository(target)
+        return target
+
+    def measure(self, target: Target, *words: str, must_die: Callable[[], bool] | None = None) -> Usage:
+        """Measures a command that uses a repository."""
+        command = [self.program, *words, "--repo", target.url]
+        return measure_command(command, self.directory, self.variables | target.variables, must_die)
+
     def back_up(self, target: Target, must_die: Callable[[], bool] | None = None, transport: str = "tcp") -> Usage:
         """Uses TCP by default, because the pages of a mapped store count as resident memory."""
-        words = [self.program, "backup", "--repo", target.url, "--transport", transport]
-        return measure_command(words, self.directory, self.variables | target.variables, must_die)
+        return self.measure(target, "backup", "--transport", transport, must_die=must_die)
 
     def restore(self, target: Target) -> Usage:
         """Follows docs/operate/restore.md."""
@@ -216,14 +248,13 @@ class Site:
         for name in ("config.toml", "keys"):
             (self.directory / "site" / name).rename(self.directory / name)
         self.start_servers()
-        words = [self.program, "restore", "--repo", target.url, "--site", "--transport", "tcp"]
-        usage = measure_command(words, self.directory, self.variables | target.variables)
+        usage = self.measure(target, "restore", "--site", "--transport", "tcp")
         self.start_gateway()
         return usage
 
     def served_bytes(self) -> int:
         """Returns the bytes of values that the servers have sent to clients."""
-        pages = (http_get(port, "/metrics") for port in self.admin_ports)
+        pages = (http_get(port, "/metrics") for port in self.admin_ports.values())
         pattern = re.compile(r"^star_sent_bytes_total\b.* (\S+)$", re.MULTILINE)
         return sum(int(float(count)) for page in pages for count in pattern.findall(page))
 

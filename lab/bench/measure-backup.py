@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Measures backups into a repository on MinIO, and the restore of a whole site from it.
+"""Measures backups into a repository, and restores from it.
 
     python3 -m venv V && scripts/python.sh into V && V/bin/pip install boto3 numpy
     V/bin/python lab/bench/measure-backup.py target/release/star --minio minio --restic restic
@@ -9,7 +9,11 @@ The steps:
     restore  a new cluster from that repository, compared with the generated objects; includes `backup`
     cpu      the CPU time of a full run, beside `restic backup` of the same bytes as files
     keys     the memory of two runs with many tiny objects
+    restic   runs while restic backs up and prunes in a bucket and servers are killed; `restic check` of each run
+    load     what a run costs under 1,000 writes a second and at rest, and how long it delays a write
+    history  the bytes that finding and restoring one key read, among many runs
 
+The first four keep the repository on MinIO, and the others in a directory.
 Each server and the repository need --gigabytes of disk. The exit code is 1 if a target is missed, and 2 if one could
 not be measured. See DESIGN/benchmarks/backups.md.
 """
@@ -31,17 +35,20 @@ from pathlib import Path
 from statistics import median
 from typing import NamedTuple
 
-from backup_buckets import LOCKED, NATIVE, PLAIN, Buckets, create_buckets, outcome
-from backup_objects import Objects, generate
-from backup_systems import MIB, Site, Target, Usage, measure_command, minio_target, scratch
+from backup_buckets import LOCKED, PLAIN, Buckets, create_buckets, outcome
+from backup_history import measure_history
+from backup_load import measure_load
+from backup_objects import NATIVE, Objects, generate
+from backup_restic import measure_restic
+from backup_systems import MEMORY_MIB_MAX, MIB, MinioTarget, Site, Target, Usage, measure_command, minio_target, scratch
 from fleet import MB, Targets, cpu_seconds, wait_until_idle
 from namespaces import repeating
 from s3_systems import BUCKET, KEY_ID, SECRET, Client, free_ports
 from sick_systems import exit_once, positive
 
-STEPS = ["backup", "restore", "cpu", "keys"]
+STEPS = ["backup", "restore", "cpu", "keys", "restic", "load", "history"]
+STEPS_OF_PROGRAM = {"minio": {"backup", "restore", "cpu", "keys"}, "restic": {"cpu", "restic"}}
 GB = 1000 * MB
-MEMORY_MIB_MAX = 256
 CHANGED_SHARE, SENT_SHARE_MAX = 0.01, 0.02
 DISK_RATIO_MAX = 1.1
 KILLS = 2
@@ -79,7 +86,7 @@ class Description(NamedTuple):
 class Scenario:
     """The steps `backup` and `restore`. The applications' key files outlast the first site."""
 
-    def __init__(self, args: argparse.Namespace, targets: Targets, target: Target, directory: Path) -> None:
+    def __init__(self, args: argparse.Namespace, targets: Targets, target: MinioTarget, directory: Path) -> None:
         self.targets = targets
         self.target = target
         self.keys = {name: directory / f"{name}.key" for name in ("admin", "shop", "revoked")}
@@ -300,7 +307,7 @@ def write_versions(port: int, numbers: range, label: str) -> None:
 def measure_keys(args: argparse.Namespace, targets: Targets) -> None:
     versioned = int(args.keys * args.versioned_share)
     count = args.keys - versioned
-    objects = Objects(args.seed, f"{NATIVE}/", count, count * TINY_BYTES, large_share=0)
+    objects = Objects.small(args.seed, count, TINY_BYTES)
     with contextlib.ExitStack() as stack:
         target = stack.enter_context(minio_target(args.minio, args.directory))
         site = new_site(stack, args, free_ports())
@@ -335,16 +342,25 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--gigabytes", type=float, default=10, help="the size of all values")
     parser.add_argument("--objects", type=positive, default=1_000_000)
     parser.add_argument("--cpu-gigabytes", type=float, default=2, help="the size of all values in the step `cpu`")
-    parser.add_argument("--rounds", type=positive, default=2, help="how often the step `cpu` runs each command")
+    parser.add_argument("--rounds", type=positive, default=2, help="how often `cpu` and `load` run each command")
     parser.add_argument("--keys", type=positive, default=10_000_000, help="the objects in the step `keys`")
     parser.add_argument("--versioned-share", type=float, default=0.01, help="the share of those that have versions")
+    parser.add_argument("--restic-runs", type=positive, default=20, help="the runs in the step `restic`")
+    parser.add_argument("--history-runs", type=positive, default=30, help="the runs in the step `history`")
+    parser.add_argument("--history-share", type=float, default=0.01, help="the share that changes between those")
+    parser.add_argument("--value-bytes", type=positive, default=100, help="the mean size in `load` and `history`")
+    parser.add_argument("--rate", type=positive, default=1000, help="the writes a second in the step `load`")
+    parser.add_argument("--baseline", type=os.path.abspath, help="another `star`, whose CPU time `load` compares")
+    parser.add_argument("--baseline-package", type=os.path.abspath, help="the directory with that one's `starstore`")
     parser.add_argument("--memory", default="4 GiB", help="each server's memory budget")
     parser.add_argument("--seed", type=positive, default=1)
     parser.add_argument("--directory", type=lambda name: Path(name).resolve(), default="/var/tmp")
     args = parser.parse_args()
     if min(args.gigabytes, args.cpu_gigabytes) < 0.05 or args.objects < 1000 or not 0 <= args.versioned_share < 1:
         parser.error("the sizes must be at least 0.05 GB and 1000 objects, and --versioned-share from 0 to below 1")
-    for name in ["minio", "restic"] if "cpu" in args.steps else ["minio"]:
+    if not 0 <= args.history_share <= 1 or args.history_runs < 2:
+        parser.error("--history-share must be from 0 to 1, and --history-runs at least 2")
+    for name in (name for name, steps in STEPS_OF_PROGRAM.items() if steps & {*args.steps}):
         if (path := shutil.which(getattr(args, name))) is None:
             parser.error(f"{getattr(args, name)} is not installed")
         setattr(args, name, os.path.abspath(path))
@@ -355,7 +371,14 @@ def main() -> None:
     args = parse_arguments()
     signal.signal(signal.SIGTERM, exit_once)
     targets = Targets()
-    for names, measure in [(STEPS[:2], measure_site), (["cpu"], measure_cpu), (["keys"], measure_keys)]:
+    for names, measure in [
+        (["backup", "restore"], measure_site),
+        (["cpu"], measure_cpu),
+        (["keys"], measure_keys),
+        (["restic"], measure_restic),
+        (["load"], measure_load),
+        (["history"], measure_history),
+    ]:
         if chosen := " and ".join(name for name in names if name in args.steps):
             print(f"== {chosen}", flush=True)
             try:

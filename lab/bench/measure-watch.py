@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Measures the CPU time of watches for Star and etcd, and that of writes with a feed.
+"""Measures the CPU time of watches for Star and etcd, and what a feed costs, also as it ages.
 
     python3 -m venv V && V/bin/pip install starstore-*.whl aetcd
     scripts/unpack.sh target/peers etcd
@@ -8,7 +8,8 @@
 Each round of each row starts new servers on loopback, with their data in /dev/shm. One client writes, one key or one
 batch at a time. Another process has all watchers, and each of them gets every event. The watchers of etcd share one
 gRPC stream, as those of its Go client do. The servers' time for an event is what the watchers add to that of the same
-writes alone. The tables show the median of the rounds.
+writes alone. The tables show the median of the rounds. The table `ageing` has one round, and each of its rows
+covers the second half of the writes so far.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ import itertools
 import json
 import multiprocessing
 import queue
+import re
 import shutil
 import signal
 import socket
@@ -48,6 +50,9 @@ VALUE = bytes(100)
 #: The keys of a batch. A transaction of etcd takes at most 128.
 BATCH = 100
 FEED = "measured"
+MIB = 1 << 20
+#: The limit of an ageing feed that is not read. It reaches that after about 100,000 events.
+FEED_BYTES = 4 * MIB
 #: How long the watchers may lag behind the last write.
 LAG_SECONDS = 600
 
@@ -112,6 +117,16 @@ class Star(Cluster):
             self.store.put(keys[0], VALUE)
         else:
             self.store.set_many(dict.fromkeys(keys, VALUE))
+
+    def sizes(self) -> tuple[int, int]:
+        """Returns the bytes of a server's memory, with its store, and of its files. Both are means of all servers."""
+        status = "".join(Path(f"/proc/{pid}/status").read_text() for pid in self.pids)
+        memory = 1024 * sum(map(int, re.findall(r"Rss(?:Anon|Shmem):\s+(\d+) kB", status)))
+        files = 0
+        for path in (self.directory / "data").rglob("*"):
+            with contextlib.suppress(FileNotFoundError):
+                files += path.stat().st_blocks * 512
+        return memory // len(self.pids), files // len(self.pids)
 
 
 class Etcd(Cluster):
@@ -302,6 +317,38 @@ def measure_feeds(args: argparse.Namespace) -> None:
             print(f"| {title} | {batch} | {servers:.2f} µs | {servers / alone - 1:+.0%} |", flush=True)
 
 
+def age(cluster: Star, title: str, ages: list[int]) -> None:
+    """Overwrites all keys again and again, and prints a row at each of the ascending numbers of events."""
+    keys = [f"{PREFIX}{number:05}" for number in range(KEYS)]
+    # The CPU time and the sizes after each pass.
+    samples = [(cluster.cpu_seconds(), *cluster.sizes())]
+    for events in ages:
+        while len(samples) <= events // KEYS:
+            for start in range(0, KEYS, BATCH):
+                cluster.write(keys[start : start + BATCH])
+            samples.append((cluster.cpu_seconds(), *cluster.sizes()))
+        times, memory, files = zip(*samples[(len(samples) - 1) // 2 :])
+        each = (times[-1] - times[0]) / (len(times) - 1) / KEYS * 1e6
+        unread = "".join(f"{feed['pending']:,}{', and a gap' * feed['has_gap']}" for feed in cluster.store.feeds())
+        figures = f"{max(memory) / MIB:.0f} MiB | {max(files) / MIB:.0f} MiB | {each:.1f} µs | {unread}"
+        print(f"| {title} | {events:,} | {figures} |", flush=True)
+
+
+def measure_ageing(args: argparse.Namespace) -> None:
+    ages = sorted(max(events // KEYS, 1) * KEYS for events in args.ages)
+    print("\n| Feed | events | most memory | largest journal | CPU time for each key | unread |")
+    print("| --- | ---: | ---: | ---: | ---: | ---: |")
+    for title, has_feed, is_read in [("none", False, False), ("consumed", True, True), ("not read", True, False)]:
+        with contextlib.ExitStack() as stack:
+            cluster = Star(stack, args)
+            if has_feed:
+                cluster.store.create_feed(FEED, PREFIX, max_bytes=None if is_read else FEED_BYTES)
+            finish = stack.enter_context(reading(read_feed, cluster.address, 1, ages[-1])) if is_read else None
+            age(cluster, title, ages)
+            if finish:
+                finish()
+
+
 def program(name: str) -> str:
     if not (found := shutil.which(name)):
         raise argparse.ArgumentTypeError(f"{name} is not a program: give its path")
@@ -309,17 +356,20 @@ def program(name: str) -> str:
 
 
 def main() -> None:
-    tables = {"watches": measure_watches, "feeds": measure_feeds}
+    tables = {"watches": measure_watches, "feeds": measure_feeds, "ageing": measure_ageing}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("program", type=program, help="the program `star`")
-    parser.add_argument("--etcd", type=program, default="etcd", help="the program `etcd`")
+    parser.add_argument("--etcd", type=program, default=shutil.which("etcd"), help="the program `etcd`")
     parser.add_argument("--tables", nargs="+", choices=[*tables], default=[*tables])
     parser.add_argument("--servers", type=positive, default=3)
     parser.add_argument("--watchers", type=positive, nargs="+", default=[1, 1000])
     parser.add_argument("--requests", type=positive, default=10_000, help="the most write requests of a round")
     parser.add_argument("--events", type=positive, default=500_000, help="the most delivered events of a round")
     parser.add_argument("--rounds", type=positive, default=3)
+    parser.add_argument("--ages", type=positive, nargs="+", default=[200_000, 2_000_000], help="the rows of `ageing`")
     args = parser.parse_args()
+    if "watches" in args.tables and not args.etcd:
+        parser.error("the table `watches` needs etcd: give its path with --etcd")
     signal.signal(signal.SIGTERM, exit_once)
     for table in args.tables:
         tables[table](args)
