@@ -18,6 +18,7 @@ mod prune;
 mod retention;
 mod runs;
 mod search;
+pub(crate) mod short_list;
 pub mod storage;
 mod verify;
 

@@ -16,6 +16,15 @@ pub(super) const PLAIN_BYTES_MAX: u64 = 256 << 20;
 /// Star writes headers of under 2 KiB. `age` parses a header before it authenticates it, in quadratic time.
 const HEADER_BYTES_MAX: usize = 8 << 10;
 
+/// A Zstandard frame.
+pub(super) struct Compressed(Vec<u8>);
+
+impl Compressed {
+    pub(super) fn of(bytes: &[u8]) -> Self {
+        Self(zstd::bulk::compress(bytes, zstd::DEFAULT_COMPRESSION_LEVEL).expect("writes to memory do not fail"))
+    }
+}
+
 /// A repository's key. Its recipient is as secret as its identity, so nobody else can write a message that it accepts.
 pub(super) struct Cipher {
     identity: Identity,
@@ -32,13 +41,16 @@ impl Cipher {
 
     /// Returns a message that is valid only at the place that `label` names.
     pub(super) fn encrypt(&self, label: &str, bytes: &[u8]) -> Vec<u8> {
+        self.encrypt_compressed(label, &Compressed::of(bytes))
+    }
+
+    pub(super) fn encrypt_compressed(&self, label: &str, Compressed(compressed): &Compressed) -> Vec<u8> {
         let encrypt = || {
-            let compressed = zstd::bulk::compress(bytes, zstd::DEFAULT_COMPRESSION_LEVEL)?;
             let encryptor = Encryptor::with_recipients([&self.recipient as _].into_iter()).map_err(io::Error::other)?;
             let mut writer =
                 encryptor.wrap_output(Vec::with_capacity(compressed.len() + compressed.len() / 1024 + 1024))?;
             writeln!(writer, "{label}")?;
-            writer.write_all(&compressed)?;
+            writer.write_all(compressed)?;
             writer.finish()
         };
         encrypt().expect("writes to memory do not fail")

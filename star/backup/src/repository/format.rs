@@ -13,6 +13,7 @@ use super::{
     Result,
     manifest::{Entries, rank},
     packs::Packs,
+    short_list::{self, ShortList},
 };
 use crate::{Flaw, describe};
 
@@ -48,7 +49,11 @@ pub(crate) struct Extent {
     /// The run of chunks that has it in the cluster. Other objects may share that.
     pub(crate) chunks: Option<ChunkRunId>,
     pub(crate) bytes: u64,
-    pub(crate) blobs: Vec<Blob>,
+    #[serde(
+        serialize_with = "short_list::serialize",
+        deserialize_with = "short_list::deserialize::<_, _, {usize::MAX}>"
+    )]
+    pub(crate) blobs: ShortList<Blob>,
 }
 
 /// What a run knows about a key.
@@ -56,8 +61,11 @@ pub(crate) struct Extent {
 pub(crate) enum Content {
     Saved {
         info: ObjectInfo,
-        #[serde(deserialize_with = "bounded::list::<_, _, LIST_MAX>")]
-        extents: Vec<Extent>,
+        #[serde(
+            serialize_with = "short_list::serialize",
+            deserialize_with = "short_list::deserialize::<_, _, LIST_MAX>"
+        )]
+        extents: ShortList<Extent>,
     },
     /// The object could not be read, for this reason.
     Omitted(String),

@@ -8,6 +8,7 @@ use std::{
 
 use bytes::Bytes;
 use serde::{Serialize, de::DeserializeOwned};
+use smallvec::smallvec;
 use star_core::{
     Epoch, Version,
     object::{ObjectInfo, RunId as ChunkRunId},
@@ -78,9 +79,9 @@ pub fn samples() -> Vec<Vec<u8>> {
     let run = ChunkRunId::from(1);
     let mut info = ObjectInfo::plain(Version(9), 8, Encoding::Raw);
     info.attributes.metadata.insert("owner".into(), "me".into());
-    let extents = vec![
-        Extent { chunks: Some(run), bytes: 3, blobs: vec![one] },
-        Extent { chunks: None, bytes: 5, blobs: vec![three] },
+    let extents = smallvec![
+        Extent { chunks: Some(run), bytes: 3, blobs: [one].into() },
+        Extent { chunks: None, bytes: 5, blobs: [three].into() },
     ];
     let entry = Entry { key: "a/1".into(), content: Content::Saved { info, extents } };
     let notes = vec![Note::Entry(entry.clone()), Note::Chunk(ChunkPlace { star: 0, run, run_bytes: 3, index: 0 }, one)];

@@ -3,8 +3,10 @@
 //! A manifest is written beside that of an earlier run, whose segments it shares or patches.
 
 use std::{
+    cell::Cell,
     collections::{BTreeSet, VecDeque},
     mem,
+    rc::Rc,
 };
 
 use star_client::ClientError;
@@ -30,12 +32,25 @@ fn is_ascending<'a>(keys: impl Iterator<Item = &'a String>) -> bool {
 pub(crate) struct Entries {
     pub(super) base: Vec<Entry>,
     patch: Patch,
+    /// Where the last search has ended, in the base and in the patch. A run asks for ascending keys.
+    hints: [Cell<usize>; 2],
+}
+
+/// Finds `key` among ascending items. That takes two comparisons if its place is at `hint`, which then moves behind it.
+fn find<'a, T>(items: &'a [T], key: &str, key_of: impl Fn(&T) -> &str, hint: &Cell<usize>) -> Option<&'a T> {
+    let is_before = |item: &T| rank(key_of(item)) < rank(key);
+    let (before, rest) = items.split_at(hint.get());
+    let is_at_hint = before.last().is_none_or(is_before) && !rest.first().is_some_and(is_before);
+    let at = if is_at_hint { before.len() } else { items.partition_point(is_before) };
+    let found = items.get(at).filter(|item| key_of(item) == key);
+    hint.set(at + usize::from(found.is_some()));
+    found
 }
 
 impl Entries {
     pub(super) fn decode(base: &[u8], patch: Option<&[u8]>) -> Option<Self> {
         let patch = patch.map_or(Some(List(Vec::new())), decode::<List<_>>)?.0;
-        let entries = Self { base: decode::<List<_>>(base)?.0, patch };
+        let entries = Self { base: decode::<List<_>>(base)?.0, patch, hints: Default::default() };
         let is_valid = is_ascending(entries.base.iter().map(|entry| &entry.key))
             && is_ascending(entries.patch.iter().map(|(key, _)| key))
             && entries.iter().all(|(_, content)| content.is_valid());
@@ -43,10 +58,10 @@ impl Entries {
     }
 
     pub(super) fn get(&self, key: &str) -> Option<&Content> {
-        if let Ok(at) = self.patch.binary_search_by(|(other, _)| rank(other).cmp(&rank(key))) {
-            return self.patch[at].1.as_ref();
+        if let Some((_, content)) = find(&self.patch, key, |(key, _)| key, &self.hints[1]) {
+            return content.as_ref();
         }
-        self.base.binary_search_by(|entry| rank(&entry.key).cmp(&rank(key))).ok().map(|at| &self.base[at].content)
+        find(&self.base, key, |entry| &entry.key, &self.hints[0]).map(|entry| &entry.content)
     }
 
     /// Returns the keys in their order.
@@ -108,7 +123,7 @@ pub(super) struct ManifestWriter {
     ahead: VecDeque<Segment>,
     has_begun: bool,
     /// The earlier segment in whose range the next keys lie, and whether all its copies are intact.
-    current: Option<(Segment, Entries, bool)>,
+    current: Option<(Segment, Rc<Entries>, bool)>,
     pending: Vec<Entry>,
     pending_weight: usize,
     segments: Vec<Segment>,
@@ -139,12 +154,22 @@ impl ManifestWriter {
             self.has_begun = true;
         }
         let Some(segment) = next else { return Ok(()) };
+        self.enter(segment, packs, writer, is_usable).map(drop)
+    }
+
+    /// Makes `segment` the earlier segment of the next keys. Returns its entries, unless they are unreadable.
+    pub(super) fn enter(
+        &mut self,
+        segment: Segment,
+        packs: &Packs,
+        writer: &mut PackWriter,
+        is_usable: impl Fn(&Blob) -> bool,
+    ) -> Result<Option<Rc<Entries>>> {
         self.end_range(writer, SEGMENT_WEIGHT / 8)?;
-        if let Some(entries) = segment.read(packs)? {
-            let is_intact = segment.blobs().all(is_usable);
-            self.current = Some((segment, entries, is_intact));
-        }
-        Ok(())
+        let Some(entries) = segment.read(packs)?.map(Rc::new) else { return Ok(None) };
+        let is_intact = segment.blobs().all(is_usable);
+        self.current = Some((segment, Rc::clone(&entries), is_intact));
+        Ok(Some(entries))
     }
 
     /// Returns what the earlier run has for a key that is in range.
@@ -222,6 +247,16 @@ impl ManifestWriter {
 mod tests {
     use super::*;
     use crate::repository::format::encode;
+
+    #[test]
+    fn a_search_does_not_depend_on_its_hint() {
+        let items = ["b", "d", "f", star_core::object::SYSTEM_PREFIX];
+        for key in ["a", "c", "e", "\u{10FFFF}z"].into_iter().chain(items) {
+            for hint in 0..=items.len() {
+                assert_eq!(find(&items, key, |item| item, &Cell::new(hint)), items.iter().find(|item| **item == key));
+            }
+        }
+    }
 
     #[test]
     fn a_patch_turns_any_base_into_any_entries() {

@@ -14,14 +14,14 @@ use star_core::session::random_number;
 
 use super::{
     Repository, Result, RunId,
-    cipher::Cipher,
+    cipher::{Cipher, Compressed},
     format::{Blob, Digest, List, PACK_BLOBS_MAX, PackId, decode, encode},
     names::PackName,
 };
 
 const LENGTH_BYTES: u64 = 4;
-/// Most tables come with the first read.
-const FIRST_READ_BYTES: u64 = 16 << 10;
+/// The tables of manifests and of large values come with the first read. A search reads one for each run.
+const FIRST_READ_BYTES: u64 = 4 << 10;
 /// A table has at most 11 bytes for each blob.
 const TABLE_BYTES_MAX: u64 = 1 << 20;
 const BLOBS_MAX: usize = PACK_BLOBS_MAX as usize;
@@ -167,8 +167,13 @@ impl PackBuilder {
 
     /// Adds a block. `plain` has its blobs, one after the other.
     pub(super) fn add_block(&mut self, cipher: &Cipher, plain: &[u8], lengths: Vec<u32>) {
+        self.add_compressed(cipher, (!plain.is_empty()).then(|| Compressed::of(plain)).as_ref(), lengths);
+    }
+
+    /// Adds a block, which has no bytes if all its blobs are removed.
+    fn add_compressed(&mut self, cipher: &Cipher, block: Option<&Compressed>, lengths: Vec<u32>) {
         let label = block_label(self.id, self.blocks.len());
-        let message = if plain.is_empty() { Vec::new() } else { cipher.encrypt(&label, plain) };
+        let message = block.map_or_default(|block| cipher.encrypt_compressed(&label, block));
         self.table.push((message.len() as u32, lengths));
         self.stored_bytes += message.len();
         self.blocks.push(message);
@@ -242,13 +247,16 @@ impl PackWriter {
     }
 
     pub(super) fn add_value(&mut self, bytes: &[u8], digest: Digest) -> Result<Blob> {
-        self.add(Stream::Values, bytes, digest, bytes.len() >= BLOCK_BYTES)
+        let block = (bytes.len() >= BLOCK_BYTES).then(|| Compressed::of(bytes));
+        self.add(Stream::Values, bytes, digest, block.as_ref())
     }
 
     /// Stores a part of a manifest twice.
     pub(super) fn add_manifest(&mut self, bytes: &[u8]) -> Result<[Blob; 2]> {
         let digest = self.repository.cipher.digest(bytes);
-        Ok([self.add(Stream::Manifest, bytes, digest, true)?, self.add(Stream::ManifestCopy, bytes, digest, true)?])
+        let block = Compressed::of(bytes);
+        let mut add = |stream| self.add(stream, bytes, digest, Some(&block));
+        Ok([add(Stream::Manifest)?, add(Stream::ManifestCopy)?])
     }
 
     /// Waits until the blobs of all values are stored, and returns whether they are.
@@ -268,7 +276,8 @@ impl PackWriter {
         self.wait_for_uploads(0)
     }
 
-    fn add(&mut self, stream: Stream, bytes: &[u8], digest: Digest, is_alone: bool) -> Result<Blob> {
+    /// Adds a blob. If it comes with its compressed bytes, those are a block of their own.
+    fn add(&mut self, stream: Stream, bytes: &[u8], digest: Digest, block: Option<&Compressed>) -> Result<Blob> {
         let cipher = &self.repository.cipher;
         let pack = self.open[stream as usize].get_or_insert_with(|| {
             let builder = PackBuilder::new(PackId { run: self.run, number: self.next_number });
@@ -277,9 +286,9 @@ impl PackWriter {
         });
         let blob = Blob { pack: pack.builder.id, number: pack.blobs, digest };
         pack.blobs += 1;
-        if is_alone {
+        if block.is_some() {
             pack.end_block(&self.repository);
-            pack.builder.add_block(cipher, bytes, vec![bytes.len() as u32]);
+            pack.builder.add_compressed(cipher, block, vec![bytes.len() as u32]);
         } else {
             pack.plain.extend_from_slice(bytes);
             pack.lengths.push(bytes.len() as u32);

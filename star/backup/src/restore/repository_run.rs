@@ -259,7 +259,7 @@ impl BatchReader {
                 let Content::Saved { info, extents } = content else { continue };
                 let item = Item {
                     header: ObjectHeader::new(key.to_owned(), info.clone()),
-                    extents: extents.clone(),
+                    extents: extents.to_vec(),
                     value: None,
                 };
                 bytes += (key.len() + info.attributes.bytes() + 32 * content.blobs().count()) as u64;

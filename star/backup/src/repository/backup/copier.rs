@@ -141,7 +141,6 @@ impl<'a, 's, 'k> Copier<'a, 's, 'k> {
             return Ok(listed);
         }
         self.session.writer.flush()?;
-        self.manifest = ManifestWriter::new(listed.0.clone());
         // Adds the changes up to a key, or all. Returns whether that key has one.
         let mut add_changes = |this: &mut Self, last: Option<&str>| -> Result<bool> {
             let mut has_last = false;
@@ -157,9 +156,11 @@ impl<'a, 's, 'k> Copier<'a, 's, 'k> {
             }
             Ok(has_last)
         };
-        for segment in &listed.0 {
-            let entries =
-                segment.read(self.packs)?.ok_or_else(|| RepositoryError::Lost("this run's list of keys".into()))?;
+        for segment in listed.0 {
+            let entries = self
+                .manifest
+                .enter(segment, self.packs, &mut self.session.writer, |blob| self.known.is_usable(blob))?
+                .ok_or_else(|| RepositoryError::Lost("this run's list of keys".into()))?;
             for (key, content) in entries.iter() {
                 if add_changes(self, Some(key))? {
                     self.count(key, content, u64::wrapping_sub);
@@ -177,7 +178,6 @@ impl<'a, 's, 'k> Copier<'a, 's, 'k> {
         if let Content::Omitted(reason) = &entry.content {
             self.session.report(BackupEvent::Flaw(&Flaw::Omitted { key: entry.key.clone(), reason: reason.clone() }));
         }
-        self.manifest.seek(&entry.key, self.packs, &mut self.session.writer, |blob| self.known.is_usable(blob))?;
         self.manifest.add(entry, &mut self.session.writer)
     }
 
@@ -291,7 +291,9 @@ impl<'a, 's, 'k> Copier<'a, 's, 'k> {
                     {
                         let extent = EarlierBlobs::of(key, self.manifest.earlier(key), self.known)?
                             .store_value(&value, self.session)?;
-                        Some(self.session.noted(key, Content::Saved { info: (*info).clone(), extents: vec![extent] }))
+                        Some(
+                            self.session.noted(key, Content::Saved { info: (*info).clone(), extents: [extent].into() }),
+                        )
                     }
                     _ => self.copy_one(key)?,
                 };

@@ -17,6 +17,7 @@ use crate::repository::{
     names::RunFile,
     packs::{Inventory, Packs},
     runs::Listing,
+    short_list::ShortList,
 };
 
 const CACHE_BYTES: usize = 16 << 20;
@@ -178,7 +179,7 @@ impl Known<'_> {
         key: &str,
         listed: &ObjectInfo,
         earlier: Option<&Content>,
-    ) -> Result<Option<Vec<Extent>>> {
+    ) -> Result<Option<ShortList<Extent>>> {
         let matches = |content: &Content| {
             let is_same = |info: &ObjectInfo| {
                 info == listed
@@ -191,12 +192,12 @@ impl Known<'_> {
         };
         let earlier = earlier.filter(|content| matches(content) && is_trusted(&self.parent_trust, key, listed));
         if let Some(content) = earlier {
-            return Ok(Some(content.extents().to_vec()));
+            return Ok(Some(content.extents().into()));
         }
         Ok(self
             .resumed(key)?
             .filter(|(is_trusted, content)| *is_trusted && matches(content))
-            .map(|(_, content)| content.extents().to_vec()))
+            .map(|(_, content)| content.extents().into()))
     }
 
     /// Returns a key's content in an interrupted run, and whether its description is trusted.
@@ -212,19 +213,21 @@ impl Known<'_> {
                     && !is_system(key)
                     && let Some(content_key) = content_of_copy(key, info) =>
             {
-                self.insert(Kind::Content, content_key.as_bytes(), extents)
+                self.insert(Kind::Content, content_key.as_bytes(), &extents.as_slice())
             }
             _ => Ok(()),
         }
     }
 
     /// Returns the extents of a version's content, if a stored object is a copy of it.
-    pub(super) fn content(&self, key: &str, size: u64) -> Result<Option<Vec<Extent>>> {
+    pub(super) fn content(&self, key: &str, size: u64) -> Result<Option<ShortList<Extent>>> {
         if size < SHARED_BYTES_MIN || !is_system(key) {
             return Ok(None);
         }
         let extents: Option<Vec<Extent>> = self.get(Kind::Content, key.as_bytes())?;
-        Ok(extents.filter(|extents| extents.iter().map(|extent| extent.bytes).sum::<u64>() == size))
+        Ok(extents
+            .filter(|extents| extents.iter().map(|extent| extent.bytes).sum::<u64>() == size)
+            .map(ShortList::from))
     }
 
     pub(super) fn star_of(&self, key: &str) -> u16 {

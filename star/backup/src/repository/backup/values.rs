@@ -13,6 +13,7 @@ use super::{Cluster, Session, Stall, known::Known};
 use crate::repository::{
     Result,
     format::{BLOB_BYTES, Blob, ChunkPlace, Content, Digest, Extent, Note},
+    short_list::ShortList,
 };
 
 /// The stored blobs of a key's earlier objects. A value that is written again, or restored, is not sent again.
@@ -101,7 +102,7 @@ impl ValueCopy<'_> {
     /// Stores an object, and reads what `fetched` lacks of it.
     pub(super) fn store(&self, fetched: &Fetched, known: &mut Known<'_>, session: &mut Session<'_>) -> Result<Content> {
         let extents = if fetched.runs.is_empty() {
-            vec![self.copy_value(&fetched.info, &fetched.value, session)?]
+            [self.copy_value(&fetched.info, &fetched.value, session)?].into()
         } else {
             self.copy_runs(fetched, known, session)?
         };
@@ -127,13 +128,18 @@ impl ValueCopy<'_> {
         Ok(extent)
     }
 
-    fn copy_runs(&self, fetched: &Fetched, known: &mut Known<'_>, session: &mut Session<'_>) -> Result<Vec<Extent>> {
+    fn copy_runs(
+        &self,
+        fetched: &Fetched,
+        known: &mut Known<'_>,
+        session: &mut Session<'_>,
+    ) -> Result<ShortList<Extent>> {
         let star = known.star_of(self.key);
         let mut stream = None;
         let mut offset = 0;
-        let mut extents = Vec::new();
+        let mut extents = ShortList::new();
         for run in &fetched.runs {
-            let mut blobs = Vec::new();
+            let mut blobs = ShortList::new();
             for index in 0..run.bytes.div_ceil(BLOB_BYTES) {
                 let place = ChunkPlace { star, run: run.id, run_bytes: run.bytes, index };
                 let length = BLOB_BYTES.min(run.bytes - index * BLOB_BYTES);
