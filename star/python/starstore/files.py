@@ -112,7 +112,7 @@ class StarFileSystem(AbstractFileSystem):  # type: ignore[misc]
         return self.client.stat(key) if key else None
 
     def _is_folder(self, key: str) -> bool:
-        return not key or next(iter(self.client.scan(f"{key}/", "/")), None) is not None
+        return not key or next(iter(self.client.scan(f"{key}/", "/", limit=1)), None) is not None
 
     def _no_file(self, key: str) -> OSError:
         return FolderError(errno.EISDIR, os.strerror(errno.EISDIR), key) if self._is_folder(key) else not_found(key)
