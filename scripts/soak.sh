@@ -119,7 +119,7 @@ backup_test() {
     python3 -m venv --clear "$environment" && scripts/python.sh into "$environment" || return
     "$environment/bin/pip" --disable-pip-version-check install --quiet boto3 numpy || return
     "$environment/bin/python" lab/bench/measure-backup.py "$target/release/star" \
-        --gigabytes 3 --objects 300000 --cpu-gigabytes 1 --keys 2000000
+        --gigabytes 3 --objects 300000 --cpu-gigabytes 1 --keys 2000000 --steps backup restore cpu keys restic load
 }
 
 disk_tests() { scripts/need.sh mkfs.ext4 && measured_tests test_disks_at_size; }

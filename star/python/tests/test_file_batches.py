@@ -129,8 +129,10 @@ def test_a_glob_lists_only_what_its_beginning_can_match(
     listed: list[str] = []
     scan = starstore.Client.scan
 
-    def recording(client: starstore.Client, *arguments: Any) -> Iterator[starstore.ObjectInfo]:  # noqa: ANN401
-        for entry in scan(client, *arguments):
+    def recording(
+        client: starstore.Client, *arguments: str, limit: int | None = None
+    ) -> Iterator[starstore.ObjectInfo]:
+        for entry in scan(client, *arguments, limit=limit):
             listed.append(entry.key.removeprefix(f"{name}/"))
             yield entry
 
