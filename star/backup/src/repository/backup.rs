@@ -354,9 +354,9 @@ impl<'a> Session<'a> {
     fn checkpoint(&mut self) -> Result<()> {
         if self.writer.flush_values()? {
             self.checkpoints += 1;
-            let notes = std::mem::take(&mut self.notes);
-            self.totals.sent_bytes +=
-                self.repository.write_run_file(self.id, RunFile::Checkpoint(self.checkpoints), &notes)?;
+            let written = self.repository.write_run_file(self.id, RunFile::Checkpoint(self.checkpoints), &self.notes);
+            self.notes.clear();
+            self.totals.sent_bytes += written?;
         }
         self.notes_weight = 0;
         self.last_checkpoint = Clock.now();

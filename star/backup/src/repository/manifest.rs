@@ -5,7 +5,6 @@
 use std::{
     cell::Cell,
     collections::{BTreeSet, VecDeque},
-    mem,
     rc::Rc,
 };
 
@@ -191,10 +190,9 @@ impl ManifestWriter {
                 taken += entry_weight(entry);
                 taken >= SEGMENT_WEIGHT
             });
-            let rest = self.pending.split_off(count.map_or(self.pending.len(), |at| at + 1));
-            let first = mem::replace(&mut self.pending, rest);
+            let count = count.map_or(self.pending.len(), |at| at + 1);
             self.pending_weight -= taken;
-            self.push(&first, writer.add_manifest(&encode(&first))?, None);
+            self.push(count, writer.add_manifest(&encode(&&self.pending[..count]))?, None);
         }
         Ok(())
     }
@@ -223,13 +221,14 @@ impl ManifestWriter {
             None if self.pending_weight < weight_min => return Ok(()),
             None => (writer.add_manifest(&encode(&self.pending))?, None),
         };
-        let entries = mem::take(&mut self.pending);
         self.pending_weight = 0;
-        self.push(&entries, base, patch);
+        self.push(self.pending.len(), base, patch);
         Ok(())
     }
 
-    fn push(&mut self, entries: &[Entry], base: [Blob; 2], patch: Option<[Blob; 2]>) {
+    /// Turns the first `count` pending entries into a segment. Their buffer stays, because a new one costs a page fault for each page.
+    fn push(&mut self, count: usize, base: [Blob; 2], patch: Option<[Blob; 2]>) {
+        let entries = &self.pending[..count];
         let has_chunks = entries.iter().flat_map(|entry| entry.content.extents()).any(|extent| extent.chunks.is_some());
         let segment = Segment {
             first: entries[0].key.clone(),
@@ -240,6 +239,7 @@ impl ManifestWriter {
         };
         self.packs.extend(segment.blobs().map(|blob| blob.pack));
         self.segments.push(segment);
+        self.pending.drain(..count);
     }
 }
 
