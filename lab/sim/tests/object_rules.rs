@@ -210,7 +210,8 @@ fn an_increment_continues_from_an_uncommitted_one() {
 fn a_new_leader_computes_an_increment_again() {
     check(ObjectBug::OutdatedUpdateAccepted, |net| {
         net.stalled = vec![(0, 1), (0, 2)];
-        let late = increment(net, 0, None);
+        // The old leader's result reaches the new one before the origin's request does.
+        let late = increment(net, 2, None);
         net.elect(1);
         let early = increment(net, 1, None);
         net.resume_links();

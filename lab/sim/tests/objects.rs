@@ -6,8 +6,8 @@ use star_sim::{
     world::{ObjectCounts, Summary},
 };
 
-/// Runs seeds, and requires that they met every situation and that their histories were judged.
-fn run(like: Campaign, modes: &[Mode], seeds: u64) {
+/// Runs seeds, and requires that their histories were judged.
+fn run_seeds(like: Campaign, modes: &[Mode], seeds: u64) -> Summary {
     let mut total = Summary::default();
     for (mode, seed) in modes.iter().flat_map(|mode| (0..seeds).map(|seed| (*mode, seed))) {
         let campaign = Campaign { mode, objects: true, ..like };
@@ -16,17 +16,26 @@ fn run(like: Campaign, modes: &[Mode], seeds: u64) {
             Err(failure) => panic!("seed {seed} fails {failure}\nrun it again: {}", campaign.replay(seed)),
         }
     }
-    let ObjectCounts { uploads, abandoned, incomplete, assembled, replaced, due, no_space, increments } = total.objects;
-    assert_eq!(increments > 100, like.updates, "{total:?}");
+    assert_eq!(total.undecided, 0, "{total:?}");
+    total
+}
+
+/// Runs seeds, and requires that they met every situation of uploads and lifetimes.
+fn run(like: Campaign, modes: &[Mode], seeds: u64) {
+    let total = run_seeds(like, modes, seeds);
+    let ObjectCounts { uploads, abandoned, incomplete, assembled, replaced, due, no_space, .. } = total.objects;
     assert!([uploads, abandoned, incomplete, assembled, replaced, due].iter().all(|count| *count > 5), "{total:?}");
-    assert!(no_space > 0 && total.undecided == 0, "{total:?}");
+    assert!(no_space > 0, "{total:?}");
 }
 
 #[test]
 fn updates_take_effect_once_while_servers_fail() {
     let plain = Campaign { updates: true, late: true, ..Campaign::default() };
-    run(plain, &[Mode::Turnover, Mode::Churn], 20);
-    run(Campaign { journals: true, cold_keys: true, ..plain }, &[Mode::Turnover, Mode::Kills], 20);
+    let on_disk = Campaign { journals: true, cold_keys: true, ..plain };
+    for (campaign, mode) in [(plain, Mode::Churn), (on_disk, Mode::Kills)] {
+        let total = run_seeds(campaign, &[Mode::Turnover, mode], 20);
+        assert!(total.objects.increments > 1000 && total.objects.no_space > 0 && total.views > 100, "{total:?}");
+    }
 }
 
 #[test]

@@ -293,7 +293,7 @@ def test_times_and_refusals(gateway: Gateway, bucket: Bucket) -> None:
     fails(2, "in the future", bucket.set_versioning().name, "--to", "2999-01-01")
     fails(2, "given twice", f"{bucket.name}/a", "--prefix", "b", "--to", "1h")
     for text in ("", "soon", "2020", "2020-02-30", "1969-12-31", "18:00", "99999 years"):
-        fails(2, "is not a time", bucket.name, "--to", text)
+        fails(2, "is no date, time or age", bucket.name, "--to", text)
     for text, meaning in {
         "2020-01-02": "00:00:00.000",
         "2020-01-02 18:00": "18:00:00.000",
