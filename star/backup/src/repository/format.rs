@@ -58,6 +58,7 @@ pub(crate) struct Extent {
 
 /// What a run knows about a key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(clippy::large_enum_variant, reason = "nearly every entry is saved, so a box would only add an allocation")]
 pub(crate) enum Content {
     Saved {
         info: ObjectInfo,
