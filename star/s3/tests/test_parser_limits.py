@@ -417,7 +417,7 @@ INFER = "model infer m x=@in/input --triton 127.0.0.1:PORT"
 TOO_MANY = "too many elements"
 #: The start of a Raft call with one entry, which changes the members.
 MEMBERSHIP = b"\2" + bytes(4) + b"\1" + bytes(3) + b"\2"
-PUT_OPTIONS = bytes(8)
+PUT_OPTIONS = bytes(9)
 RUNS_RESPONSE = b"\x0c\2" + bytes(7)
 PASSPHRASE = "a passphrase for tests"
 LIST_RUNS = "repo list --repo in --passphrase-file passphrase"
