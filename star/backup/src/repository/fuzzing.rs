@@ -8,7 +8,6 @@ use std::{
 
 use bytes::Bytes;
 use serde::{Serialize, de::DeserializeOwned};
-use smallvec::smallvec;
 use star_core::{
     Epoch, Version,
     object::{ObjectInfo, RunId as ChunkRunId},
@@ -77,11 +76,11 @@ pub fn samples() -> Vec<Vec<u8>> {
     let run = ChunkRunId::from(1);
     let mut info = ObjectInfo::plain(Version(9), 8, Encoding::Raw);
     info.attributes.metadata.insert("owner".into(), "me".into());
-    let extents = smallvec![
+    let extents = [
         Extent { chunks: Some(run), bytes: 3, blobs: [one].into() },
         Extent { chunks: None, bytes: 5, blobs: [three].into() },
     ];
-    let entry = Entry { key: "a/1".into(), content: Content::Saved { info, extents } };
+    let entry = Entry { key: "a/1".into(), content: Content::Saved { info, extents: extents.into() } };
     let notes = vec![Note::Entry(entry.clone()), Note::Chunk(ChunkPlace { star: 0, run, run_bytes: 3, index: 0 }, one)];
     let patch: Patch = vec![("a/2".into(), None), ("a/3".into(), Some(entry.content.clone()))];
     let base = encode(&vec![entry, Entry { key: "a/2".into(), content: Content::Omitted("damaged".into()) }]);

@@ -10,7 +10,7 @@ use serde::{
 };
 use smallvec::SmallVec;
 
-pub(crate) type ShortList<T> = SmallVec<[T; 1]>;
+pub(crate) type ShortList<T> = SmallVec<T, 1>;
 
 pub(super) fn serialize<S: Serializer, T: Serialize>(list: &[T], output: S) -> Result<S::Ok, S::Error> {
     list.serialize(output)
