@@ -109,7 +109,7 @@ redis: tools ## Start a Redis server for the control plane (installs redis-serve
 	scripts/need.sh redis-server
 	$(TARGET)/service_manager start redis
 
-objstore: tools ## Start the star servers of this machine; on Redis if that runs, see `make redis`
+objstore: tools ## Start the Star servers of this machine; on Redis if that runs, see `make redis`
 	$(TARGET)/service_manager start objstore
 
 triton: tools ## Start Triton, which runs models (installs it where it is missing)
@@ -121,7 +121,7 @@ triton: tools ## Start Triton, which runs models (installs it where it is missin
 		fi
 	$(TARGET)/service_manager start triton
 
-stop: built-tools ## Stop the star servers, Redis and Triton
+stop: built-tools ## Stop the Star servers, Redis and Triton
 	$(TARGET)/service_manager stop all
 
 status: built-tools ## Show what runs, and whether it is healthy

@@ -86,6 +86,6 @@ mod soak {
 
     #[test]
     fn writes_that_never_recover_are_found_in_network_namespaces() {
-        assert_found("late-peers-unreported", &["size-link"], "writes_not_recovered", "a write to star");
+        assert_found("late-peers-unreported", &["size-link"], "writes_not_recovered", "a write to shard");
     }
 }

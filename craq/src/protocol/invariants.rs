@@ -40,32 +40,35 @@ pub struct Observation<'a> {
 pub(crate) fn check<S: Objects>(replica: &Replica, store: &S, me: ServerId) -> Result<(), String> {
     let star = replica.star;
     if replica.committed != replica.log.base() {
-        return Err(format!("star {star}: committed {} is not where the log begins", replica.committed));
+        return Err(format!("shard {star}: committed {} is not where the log begins", replica.committed));
     }
     let mut changed = BTreeMap::new();
     for (seq, pending) in replica.log.iter() {
         let entry = &pending.entry;
         if !pending.is_complete() && seq != replica.log.last() {
-            return Err(format!("star {star}: seq {seq} lacks bytes, but there is more after it"));
+            return Err(format!("shard {star}: seq {seq} lacks bytes, but there is more after it"));
         }
         if pending.received_bytes > entry.value_bytes || (entry.value_bytes > 0 && pending.place.is_none()) {
-            return Err(format!("star {star}: seq {seq} has value bytes but no space in the store"));
+            return Err(format!("shard {star}: seq {seq} has value bytes but no space in the store"));
         }
         if entry.effect().is_some() {
             changed.insert(&entry.key, seq);
         }
         let is_own = entry.write.origin == me;
         if is_own && replica.own.get(&entry.write.number).is_some_and(|own| own.seq != Some(seq)) {
-            return Err(format!("star {star}: own write {:?} is in the log at {seq}, but lacks that seq", entry.write));
+            return Err(format!(
+                "shard {star}: own write {:?} is in the log at {seq}, but lacks that seq",
+                entry.write
+            ));
         }
     }
     replica.dirty.check(star, &changed, store)?;
     if replica.installed && replica.is_tail(me) && replica.committed != replica.ready() {
-        return Err(format!("star {star}: the tail has {} and has applied {}", replica.ready(), replica.committed));
+        return Err(format!("shard {star}: the tail has {} and has applied {}", replica.ready(), replica.committed));
     }
     let placed = |seq: &Seq| *seq > replica.committed && *seq <= replica.log.last();
     match replica.own.iter().find(|(_, own)| own.seq.is_some_and(|seq| !placed(&seq))) {
-        Some((number, own)) => Err(format!("star {star}: own write {number} is at {:?}, not pending", own.seq)),
+        Some((number, own)) => Err(format!("shard {star}: own write {number} is at {:?}, not pending", own.seq)),
         None => Ok(()),
     }
 }

@@ -454,7 +454,7 @@ impl Replica {
     fn refuse_stranger<S: Objects, E: Effects<Message>>(&self, cx: &Context<'_, S, E>) -> Option<ResponseBody> {
         (!self.serves(cx.me())).then(|| {
             let why = if self.view.exists() { "is not a serving member of" } else { "has not yet received a view of" };
-            let text = format!("server {} {why} star {}; try another server", cx.config.name, self.star);
+            let text = format!("server {} {why} shard {}; try another server", cx.config.name, self.star);
             ResponseBody::error(ErrorCode::NotServing, text)
         })
     }

@@ -136,7 +136,7 @@ impl Run {
         let simulated = total.simulated as f64 / 1e9;
         let mut text = format!(
             "{} seeds without a failure: {} steps, {} operations ({} answered requests, {} of unknown outcome, {} refused as forgotten), {} faults, \
-             {} view changes, {} stars reset, {} resumed, {} runs ended early by a store that may lack writes, {} of {} messages lost\n\
+             {} view changes, {} shards reset, {} resumed, {} runs ended early by a store that may lack writes, {} of {} messages lost\n\
              {} keys judged, {} by versions alone, {} undecided\nfaults:",
             self.reached.next - self.reached.first,
             total.steps,

@@ -148,7 +148,7 @@ const WITH_SETTINGS: [(Bug, Mode, &str, u64); 2] = [
 
 /// The bugs that need a witness to show.
 const WITH_WITNESS: [(Bug, Mode, &str, u64); 2] = [
-    (Bug::Witness(WitnessBug::WitnessGivenStar), Mode::Churn, "a witness holds no star", 5),
+    (Bug::Witness(WitnessBug::WitnessGivenStar), Mode::Churn, "a witness holds no shard", 5),
     (Bug::Witness(WitnessBug::WitnessCountedAsCopy), Mode::Links, "a witness is no copy", 200),
 ];
 
@@ -182,7 +182,7 @@ const WITH_PARALLEL_MOVES: [(Bug, Mode, &str, u64); 4] = [
     (Bug::Move(MoveBug::SpaceIgnored), Mode::Links, "a move fits", 20),
     (Bug::Move(MoveBug::PendingCopiesIgnored), Mode::Churn, "a move fits", 100),
     (Bug::Move(MoveBug::TwoMembersLeave), Mode::Links, "no move lowers the number of copies", 20),
-    (Bug::Move(MoveBug::ReceiverUnbounded), Mode::Links, "a server receives few stars at once", 60),
+    (Bug::Move(MoveBug::ReceiverUnbounded), Mode::Links, "a server receives few shards at once", 60),
 ];
 
 /// The bugs of watches and feeds: without journals, with them, and after a disaster.

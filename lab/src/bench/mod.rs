@@ -320,7 +320,7 @@ async fn running(global: &GlobalArgs, args: &BenchArgs, has_tls: bool) -> Result
     let asks_all = args.read_share > 0.0 || args.writes_to != WritesTo::Leader;
     if let Some(star) = cluster.unserved_somewhere().filter(|_| asks_all) {
         return Err(CliError::new(format!(
-            "not every server serves star {star}, but this workload sends every key to every server"
+            "not every server serves shard {star}, but this workload sends every key to every server"
         ))
         .hint("measure a cluster with `star server settings --replicas 0` and [server] writers = 1, or --read-share 0 --writes-to leader"));
     }

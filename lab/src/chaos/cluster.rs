@@ -307,7 +307,7 @@ impl Cluster {
             .map(|star| {
                 let (members, joining, learners) =
                     (star.members.join(""), star.joining.join(""), star.learners.join(""));
-                format!("star {}: members {members}, joining {joining:?}, learners {learners:?}", star.id)
+                format!("shard {}: members {members}, joining {joining:?}, learners {learners:?}", star.id)
             })
             .collect();
         let seconds = waited.as_secs();

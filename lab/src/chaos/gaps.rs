@@ -156,7 +156,7 @@ impl Gaps {
     /// A star to which no write was answered since then, or a server that answered no read; in words.
     pub(super) fn silent(&self, since: Time) -> Option<String> {
         let is_silent = |series: &Series| series.last <= since;
-        let star = self.writes.iter().position(is_silent).map(|star| format!("no write to star {star}"));
+        let star = self.writes.iter().position(is_silent).map(|star| format!("no write to shard {star}"));
         star.or_else(|| self.reads.iter().position(is_silent).map(|server| format!("no read on server {server}")))
     }
 
@@ -221,7 +221,7 @@ mod tests {
         gaps.read(1, at(250));
         gaps.end(Phase::Killed, &[2], at(310));
         let killed = &gaps.measured()[&Phase::Killed];
-        assert_eq!(killed.write_gaps, [Duration::from_millis(310)], "star 1 waited longest");
+        assert_eq!(killed.write_gaps, [Duration::from_millis(310)], "shard 1 waited longest");
         assert_eq!(killed.read_gaps, [Duration::from_millis(305)], "server 2 does not count, it is away");
 
         gaps.wrote(0, at(320));
@@ -229,7 +229,7 @@ mod tests {
         (0..3).for_each(|server| gaps.read(server, at(340)));
         gaps.end(Phase::Returning, &[], at(350));
         let back = &gaps.measured()[&Phase::Returning];
-        assert_eq!(back.write_gaps, [Duration::from_millis(30)], "star 0 from 320 on");
+        assert_eq!(back.write_gaps, [Duration::from_millis(30)], "shard 0 from 320 on");
         assert_eq!(back.read_gaps, [Duration::from_millis(340)], "server 2 was never heard");
     }
 

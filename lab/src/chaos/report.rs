@@ -164,7 +164,7 @@ impl Report for ChaosReport {
         }
         output::line(self.gap_table().to_string())?;
         output::line(
-            "Write gap: the longest time without a successful write to some star. Read gap: the longest time without",
+            "Write gap: the longest time without a successful write to some shard. Read gap: the longest time without",
         )?;
         output::line(
             "a successful read of a constant object on some unaffected server. Reads may block when all leases expire.",

@@ -109,7 +109,7 @@ impl Agreement {
             let (first, other) = *self.stamps.entry((star, epoch, seq)).or_insert((stamp, server));
             if first != stamp {
                 result = Err(format!(
-                    "agreement: star {star}, epoch {epoch}, seq {seq} is {first:?} at server {other} and {stamp:?} at \
+                    "agreement: shard {star}, epoch {epoch}, seq {seq} is {first:?} at server {other} and {stamp:?} at \
                      server {server}"
                 ));
             }
@@ -149,8 +149,8 @@ impl Agreement {
         let (first, other) = *self.objects.entry((star, founded, committed)).or_insert((hash, server));
         if first != hash {
             return Err(format!(
-                "agreement: star {star} holds other objects at server {server} than at server {other}, though both have \
-                 committed seq {committed}"
+                "agreement: shard {star} holds other objects at server {server} than at server {other}, though both \
+                 have committed seq {committed}"
             ));
         }
         if !committed.0.is_multiple_of(REMEMBERED_EVERY) {
@@ -161,8 +161,8 @@ impl Agreement {
         let (first, other) = *self.remembered.entry((star, since, committed)).or_insert((remembered, server));
         if first != remembered {
             return Err(format!(
-                "agreement: star {star} remembers other results at server {server} than at server {other}, though both \
-                 have committed seq {committed}"
+                "agreement: shard {star} remembers other results at server {server} than at server {other}, though \
+                 both have committed seq {committed}"
             ));
         }
         Ok(())

@@ -33,8 +33,8 @@ pub(crate) fn check<S: Subject>(
         let must_hold = (there.serving && there.founded == glance.founded) || (acks && there.base < glance.committed);
         if must_hold && there.ready < glance.committed {
             return Err(format!(
-                "committed on all members: star {star}: server {server} has committed seq {}, but member {member} holds \
-                 only seqs up to {}",
+                "committed on all members: shard {star}: server {server} has committed seq {}, but member {member} \
+                 holds only seqs up to {}",
                 glance.committed, there.ready
             ));
         }
@@ -46,8 +46,8 @@ pub(crate) fn check<S: Subject>(
 pub(crate) fn check_reader(server: ServerId, star: StarId, glance: &Glance, committed: Seq) -> Result<(), String> {
     if glance.serving && glance.ready < committed {
         return Err(format!(
-            "committed on all members: star {star}: server {server} answers reads, but holds only seqs up to {}, and seq \
-             {committed} is committed",
+            "committed on all members: shard {star}: server {server} answers reads, but holds only seqs up to {}, and \
+             seq {committed} is committed",
             glance.ready
         ));
     }

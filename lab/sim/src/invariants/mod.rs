@@ -172,7 +172,7 @@ impl Checks {
             // A server that does not serve may have to begin anew with nothing.
             if glance.committed < before && glance.serving {
                 return Err(format!(
-                    "server {server}, star {star}: committed fell from {before} to {}",
+                    "server {server}, shard {star}: committed fell from {before} to {}",
                     glance.committed
                 ));
             }

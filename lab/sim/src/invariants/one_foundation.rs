@@ -9,8 +9,8 @@ pub(crate) fn check_reader(server: ServerId, star: StarId, founded: Epoch, lates
         return Ok(());
     }
     Err(format!(
-        "one foundation: server {server} answers reads of star {star} as created in epoch {founded}, but the star was \
-         reset in epoch {latest}"
+        "one foundation: server {server} answers reads of shard {star} as created in epoch {founded}, but the shard \
+         was reset in epoch {latest}"
     ))
 }
 
@@ -18,8 +18,8 @@ pub(crate) fn check_reader(server: ServerId, star: StarId, founded: Epoch, lates
 pub(crate) fn check_write(star: StarId, call: u64, next: Option<u64>) -> Result<(), String> {
     match next {
         Some(next) if next <= call => Err(format!(
-            "one foundation: a write to star {star} that was sent after a reset was answered from the history before the \
-             reset"
+            "one foundation: a write to shard {star} that was sent after a reset was answered from the history before \
+             the reset"
         )),
         _ => Ok(()),
     }

@@ -241,7 +241,7 @@ impl<S: Subject> World<S> {
             // With `sync = "soon"` the first writes of a star may be lost like any others.
             if (is_reset || is_older) && !(self.settings.syncs_soon && (is_older || self.has_failed_machines)) {
                 let what = if is_reset { "was reset" } else { "has resumed from an older state" };
-                return Err(format!("no loss without consent: star {} {what}", view.star));
+                return Err(format!("no loss without consent: shard {} {what}", view.star));
             }
         }
         Ok(())

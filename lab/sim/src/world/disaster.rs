@@ -232,12 +232,12 @@ impl<S: Subject> World<S> {
             let star = view.star;
             let is_reset = view.founded > old.founded;
             if is_reset && !has_consent && !self.disasters.accepts_loss {
-                return Err(format!("no loss without consent: star {star} was reset after a disaster"));
+                return Err(format!("no loss without consent: shard {star} was reset after a disaster"));
             }
             let seq = view.resumed.map_or(Seq(0), |resumed| resumed.seq);
             if let Some(floor) = self.disasters.floors.get(&star).filter(|floor| seq < **floor) {
                 return Err(format!(
-                    "best surviving copy: star {star} resumes at seq {seq}, but a survivor has {floor}"
+                    "best surviving copy: shard {star} resumes at seq {seq}, but a survivor has {floor}"
                 ));
             }
         }

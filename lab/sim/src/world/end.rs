@@ -283,7 +283,7 @@ impl<S: Subject> World<S> {
     fn restart_all(&mut self) -> Result<(), String> {
         for id in (0..self.settings.servers).map(ServerId) {
             if !self.have_all_but(id, |_| true) {
-                return Err(format!("server {id} holds the only copy of a star after everything was healed"));
+                return Err(format!("server {id} holds the only copy of a shard after everything was healed"));
             }
             self.trace.event(self.now, &[91, id.0.into()], &[], || format!("server {id} starts empty"));
             self.crash(id);
@@ -350,7 +350,9 @@ impl<S: Subject> World<S> {
                 match &first {
                     None => first = Some((id, objects)),
                     Some((other, same)) if *same != objects => {
-                        return Err(format!("star {star}: servers {other} and {id} hold different objects at the end"));
+                        return Err(format!(
+                            "shard {star}: servers {other} and {id} hold different objects at the end"
+                        ));
                     }
                     Some(_) => {}
                 }

@@ -135,7 +135,7 @@ impl Foundations {
                 // Some parts may have been answered before it was founded, and some after.
                 _ if !is_one && self.span(star, latest).0 > attempt.call => Ok(NOWHERE),
                 _ => Err(format!(
-                    "one foundation: star {star} is served as created in epoch {founded}, not in epoch {}",
+                    "one foundation: shard {star} is served as created in epoch {founded}, not in epoch {}",
                     self.latest(star)
                 )),
             }

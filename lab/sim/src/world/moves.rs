@@ -89,7 +89,7 @@ impl<S: Subject> World<S> {
                 let is_move =
                     |view: &&View| view.learners.contains(&id) && view.serving().filter(remains).count() >= replicas;
                 if is_move(&new) && after.stars.iter().filter(is_move).count() > INCOMING_MAX {
-                    return fail("a server receives few stars at once");
+                    return fail("a server receives few shards at once");
                 }
             }
         }

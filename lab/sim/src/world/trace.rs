@@ -57,7 +57,7 @@ pub(crate) fn recovery_lines(state: &ClusterState, view: &View) -> Vec<String> {
         return Vec::new();
     }
     let (star, goal) = (view.star, state.recovery_goal(view));
-    let head = format!("star {star}: last holders {:?}, {:?}, {goal:?}", view.last_holders, view.resumed);
+    let head = format!("shard {star}: last holders {:?}, {:?}, {goal:?}", view.last_holders, view.resumed);
     let servers = state.servers.iter().map(|server| {
         let logs: Vec<_> = server.doubtful.iter().filter(|claim| claim.star == star).map(|claim| claim.log).collect();
         format!("  server {}: {:?}, logs {logs:?}", server.id, server.held.get(&star))
@@ -74,5 +74,5 @@ pub(crate) fn view_line(view: &View) -> String {
     let (members, joining) = (list("of", &view.members), list("joining", &view.joining));
     let learners = list("learners", &view.learners);
     let leaving = list("leaving", &view.leaving);
-    format!("star {} epoch {} leader {}{members}{joining}{leaving}{learners}", view.star, view.epoch, view.leader)
+    format!("shard {} epoch {} leader {}{members}{joining}{leaving}{learners}", view.star, view.epoch, view.leader)
 }

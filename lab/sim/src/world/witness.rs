@@ -13,7 +13,7 @@ impl<S: Subject> World<S> {
         let after = self.plane.state();
         if let Some(view) = after.stars.iter().find(|view| view.is_member(witness) || view.learners.contains(&witness))
         {
-            return Err(format!("a witness holds no star: server {by} installed {}", view_line(view)));
+            return Err(format!("a witness holds no shard: server {by} installed {}", view_line(view)));
         }
         // After a recovery, one server is enough to create a star.
         let is_created = |state: &ClusterState| state.stars.iter().any(|view| view.founded > Epoch(0));
@@ -23,7 +23,7 @@ impl<S: Subject> World<S> {
         let has_run = |id: ServerId| self.plane.has_had_lease(id) || has_registered(id);
         match (0..witness.0).map(ServerId).find(|id| creates_stars && !has_run(*id)) {
             Some(missing) => {
-                Err(format!("a witness is no copy: server {by} created the stars before server {missing} ran"))
+                Err(format!("a witness is no copy: server {by} created the shards before server {missing} ran"))
             }
             None => Ok(()),
         }

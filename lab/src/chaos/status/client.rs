@@ -118,7 +118,7 @@ impl Client {
         let version = match self.writer.set(&self.keys[star], self.value.get()).await {
             Ok(version) => version,
             Err(error) => {
-                return self.record(Symptom::FailedWrite, begin, format!("a write to star {star}: {error}"));
+                return self.record(Symptom::FailedWrite, begin, format!("a write to shard {star}: {error}"));
             }
         };
         let write = Write { begin, end: Clock.now(), client_delay: begin.since(due) };
@@ -130,7 +130,7 @@ impl Client {
         let copies = reads.join_all().await.into_iter().filter(|has_copy| *has_copy).count();
         let replicas = self.readers.len();
         if copies < replicas {
-            self.record(Symptom::MissingCopy, begin, format!("star {star} has {copies} of {replicas} copies"));
+            self.record(Symptom::MissingCopy, begin, format!("shard {star} has {copies} of {replicas} copies"));
         }
     }
 

@@ -67,7 +67,7 @@ pub(super) fn check(
         }
     }
     match (0..stars).find(|star| *store.catalog(StarId(*star)) != catalogs[usize::from(*star)]) {
-        Some(star) => Err(format!("the catalog of star {star} differs from one that is built from the objects")),
+        Some(star) => Err(format!("the catalog of shard {star} differs from one that is built from the objects")),
         None => Ok(()),
     }
 }

@@ -34,7 +34,7 @@ fn failing(mut seen: Observations, seconds: impl Iterator<Item = u64>, takes_ms:
         symptom: Symptom::FailedRequest,
         begin: at_ms(second * 1000),
         end: at_ms(second * 1000 + takes_ms),
-        text: "a write to star 0: NO_SPACE".to_owned(),
+        text: "a write to shard 0: NO_SPACE".to_owned(),
     }));
     seen
 }
