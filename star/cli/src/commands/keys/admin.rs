@@ -33,13 +33,21 @@ pub(crate) struct Admin<'a> {
     plane: Plane,
 }
 
+/// Returns the configuration's key folder, or an error that says how to get one.
+pub(super) fn existing_folder(config: &Config) -> Result<KeyFolder, CliError> {
+    let folder = config.key_folder();
+    if folder.exists() {
+        return Ok(folder);
+    }
+    Err(CliError::usage(format!("there is no key folder at {}", folder.path().display())).hint(
+        "name the cluster's configuration with --config, which is DATA/config.toml for `star s3 --single`. \
+         Or copy the folder from a server, or create the cluster's first one with `star keys init`",
+    ))
+}
+
 impl<'a> Admin<'a> {
     pub(crate) async fn connect(global: &'a GlobalArgs, config: Config) -> Result<Self, CliError> {
-        let folder = config.key_folder();
-        if !folder.exists() {
-            let hint = "copy it from a server, or create the cluster's first one with `star keys init`";
-            return Err(CliError::usage(format!("there is no key folder at {}", folder.path().display())).hint(hint));
-        }
+        let folder = existing_folder(&config)?;
         let contents = folder.read()?;
         let certificates = Certificates::new(&contents, &[])?;
         let known = connection::servers(&global.connect, &config);

@@ -6,7 +6,7 @@ use star_core::security::{KeyRecord, Keyring};
 use star_import::iam::{self, Account, Export, Outcome};
 
 use super::{
-    admin::Admin,
+    admin::{Admin, existing_folder},
     clients::{describe_key, is_expired},
 };
 use crate::{commands::s3::SingleSite, prelude::*};
@@ -113,13 +113,7 @@ pub(super) fn run(global: &GlobalArgs, config: Config, args: &MinioArgs) -> CliR
         CliError::usage(output::printable(&format!("cannot import {}: {error}", args.file.display())))
             .hint("pass the archive that `mc admin cluster iam export ALIAS` writes")
     })?;
-    let folder = config.key_folder();
-    if !folder.exists() {
-        return Err(CliError::usage(format!("there is no key folder at {}", folder.path().display())).hint(
-            "with `star s3 --single`, add --config DATA/config.toml. Otherwise copy the folder from a server, \
-             or create the cluster's first one with `star keys init`",
-        ));
-    }
+    existing_folder(&config)?;
     if args.ldap_is_off {
         export.ignore_ldap();
     }

@@ -219,12 +219,12 @@ impl Progress {
             let Summary { listed, copied, unchanged, updated, received_bytes, .. } = import.summary();
             let rate = received_bytes as f64 / Clock.now().since(began).as_secs_f64();
             let text = format!(
-                "{}: {} of {} listed versions done, {} received, {}/s",
-                self.bucket.borrow(),
+                "{} of {} listed versions done, {} received, {}/s; now in bucket {}",
                 output::count(copied + unchanged + updated),
                 output::count(listed),
                 output::bytes(received_bytes),
                 output::bytes(rate as u64),
+                self.bucket.borrow(),
             );
             if self.bar.is_hidden() { output::note(text) } else { self.bar.set_message(text) }
         }
