@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import signal
@@ -16,6 +17,14 @@ from engine import eventually, run
 
 CHECKOUT = Path(__file__).resolve().parents[2]
 BLOCKS = re.findall(r"^```(\w+)\n(.*?)^```", (CHECKOUT / "README.md").read_text(), re.MULTILINE | re.DOTALL)
+#: Sends its argument to the first server of `star up`, and prints the response.
+JSON_CLIENT = """
+import socket, sys
+request = sys.argv[1].encode()
+with socket.create_connection(("127.0.0.1", 7000)) as server, server.makefile("rb") as responses:
+    server.sendall(len(request).to_bytes(8, "big") + request)
+    print(responses.read(int.from_bytes(responses.read(8), "big")).decode())
+"""
 
 
 def block(language: str, text: str) -> str:
@@ -38,11 +47,18 @@ class User:
     def run(self, *command: object) -> str:
         return run(*self.prefix, *command)
 
-    def aws(self, script: str) -> str:
+    def aws(self, exports: str, script: str) -> str:
         """Runs a script with the tests' own `aws`, in the machine's network."""
+        # One of the lines runs the user's `star` to get the secret.
+        exports = self.run("sh", "-ec", f"{exports}export -p | grep '^export AWS_'")
         variables = [f"PATH={Path(sys.executable).parent}", f"HOME={self.home}", "AWS_EC2_METADATA_DISABLED=true"]
         enter = ["nsenter", "--target", self.pid, "--net", "env", "-i", *variables]
-        return run(*enter, "/bin/sh", "-ec", script, cwd=self.home)
+        return run(*enter, "/bin/sh", "-ec", f"{exports}\n{script}", cwd=self.home)
+
+    def ask(self, request: str) -> object:
+        """Sends a JSON request with the tests' own Python, in the machine's network, and returns the response."""
+        enter = ["nsenter", "--target", self.pid, "--net"]
+        return json.loads(run(*enter, sys.executable, "-c", JSON_CLIENT, request))
 
     @contextmanager
     def terminal(self, script: str, ready: str) -> Iterator[str]:
@@ -76,7 +92,7 @@ def user_of(prefix: Path) -> Iterator[User]:
 
 
 def follow_the_readme(user: User, *, has_python: bool = False) -> None:
-    """Runs the shell examples, and with `has_python` the Python ones."""
+    """Runs the shell and JSON examples, and with `has_python` the Python ones."""
     # The package takes the place of the first line.
     install, up = block("sh", "star up").splitlines()
     assert install.startswith("make install")
@@ -84,12 +100,14 @@ def follow_the_readme(user: User, *, has_python: bool = False) -> None:
         for example in f"\n{block('console', '$ star put')}".split("\n$ ")[1:]:
             command, _, expected = example.partition("\n")
             assert user.run("sh", "-c", f"exec 2>&1; {command}") == expected.strip()
+        request, response = block("json", '"GET"').splitlines()
+        assert user.ask(request) == json.loads(response)
 
         model = os.urandom((17 << 20) + 5)
         (user.home / "model.bin").write_bytes(model)
         with user.terminal(block("sh", "star s3"), "export AWS_SECRET_ACCESS_KEY=") as output:
             exports = "".join(re.findall(r"^export .*\n", output, re.MULTILINE))
-            user.aws(exports + block("sh", "aws s3 cp") + "aws s3 cp s3://models/model.bin copy.bin")
+            user.aws(exports, block("sh", "aws s3 cp") + "aws s3 cp s3://models/model.bin copy.bin")
             assert (user.home / "copy.bin").read_bytes() == model
             if has_python:
                 check = "assert model.in_place and model == open('model.bin', 'rb').read()"
@@ -97,6 +115,8 @@ def follow_the_readme(user: User, *, has_python: bool = False) -> None:
 
         # The README says to unset STAR_KEY_FILE here.
         if has_python:
+            program = block("python", "store.put(")
+            assert user.run("python", "-c", program).splitlines() == re.findall(r"  # prints (.+)", program) != []
             store_a_folder(user)
 
 

@@ -7,6 +7,7 @@ import re
 import shlex
 import shutil
 import sys
+from collections import Counter
 from pathlib import Path
 
 from engine import DIST, package, run
@@ -25,7 +26,10 @@ def test_checksums() -> None:
 
 
 def test_the_readme_has_only_the_examples_that_these_tests_run() -> None:
-    assert sorted(language for language, _ in BLOCKS) == ["console", "python", "python", "rust", "sh", "sh", "sh"]
+    # The first block needs the checkout.
+    assert [line.split()[:2] for line in BLOCKS[0][1].splitlines()] == [["make", "run"], ["make", "test"]]
+    languages = Counter(language for language, _ in BLOCKS[1:])
+    assert languages == {"console": 1, "json": 1, "python": 3, "rust": 1, "sh": 3}
 
 
 def test_archive(tmp_path: Path) -> None:
