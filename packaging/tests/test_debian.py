@@ -89,7 +89,8 @@ def test_install_serve_upgrade_and_purge(podman: Engine, init: str) -> None:
     assert shell(f"findmnt --task {gateway_pid()} --noheadings --output OPTIONS --target /var/lib/star")[:3] == "ro,"
 
     # Other users can run their own cluster, and read the store if they are in the group.
-    shell("useradd --groups star reader; runuser -u reader -- star demo --seconds 1 /usr/share/starstore")
+    shell("useradd --create-home --groups star reader")
+    shell("runuser -u reader -- star demo --seconds 1 /usr/share/starstore")
     assert "3 servers ready" in shell("runuser -u reader -- timeout 15 star up --servers 3 --base-port 7100 || true")
     shell("""printf '[store]\ngroup = "read"\n' >> /etc/star/config.toml; systemctl restart star@a""")
     pid = wait_for_server()
@@ -97,7 +98,7 @@ def test_install_serve_upgrade_and_purge(podman: Engine, init: str) -> None:
 
     # The gateway is a client without a key until it starts with the key folder, after the server has read that.
     shell("star keys init; chown -R star:star /etc/star/keys")
-    eventually(lambda: shell("star status"), "`star keys require` closes it")
+    eventually(lambda: shell("star status"), "`star keys require` requires them")
     shell("systemctl restart star-s3")
     eventually(lambda: shell("star keys require"))
 
