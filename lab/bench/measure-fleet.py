@@ -3,10 +3,11 @@
 
     python3 -m venv V && scripts/python.sh into V
     V/bin/python lab/bench/measure-fleet.py target/release/star
-    V/bin/python lab/bench/measure-fleet.py target/release/star --workers 2 --model 40 --large 32
+    V/bin/python lab/bench/measure-fleet.py target/release/star --workers 2 --model 136 --large 32
 
 It needs root, 10 GiB of memory and 25 GB of disk. Each server and each worker has a network namespace.
 A push sends unchanged files of up to 4 MiB again, so a model below 34 MB misses that target.
+The servers take turns with chunks of 4 MiB, so files of only a few chunks can miss the target of an even share.
 The exit code is 1 if a target is missed, and 2 if one could not be measured. See DESIGN/benchmarks/models.md.
 """
 

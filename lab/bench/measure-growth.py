@@ -4,8 +4,8 @@
     lab/bench/measure-growth.py target/release/star --peer /path/to/another/star
 
 A client writes and reads throughout. Afterwards every object is read from each of its replicas. The rate limit is low,
-so that it bounds the time. The exit code is 1 if a request fails, an object is wrong, or a star moves needlessly. It is
-also 1 if the program takes more than a third of the peer's time.
+so that it bounds the time. The exit code is 1 if a request fails, an object is wrong, or a shard moves needlessly.
+It is also 1 if the program takes more than a third of the peer's time.
 """
 
 from __future__ import annotations
@@ -129,7 +129,7 @@ def send_requests(program: str, cluster: Cluster, is_done: threading.Event) -> i
     while not is_done.wait(0.25):
         rounds += 1
         key = f"live-{rounds % 200}"
-        run("set", key, str(rounds))
+        run("put", key, str(rounds))
         if (found := run("get", key)) != str(rounds):
             raise ValueError(f"{key} is {found}, and should be {rounds}")
     return 2 * rounds
@@ -179,7 +179,7 @@ def grow(program: str, stars: int, args: argparse.Namespace) -> Result:
             try:
                 began = time.monotonic()
                 cluster.start(program, NEW, OLD + NEW)
-                wait_until("the stars are spread", has_grown)
+                wait_until("the shards are spread", has_grown)
                 seconds = time.monotonic() - began
             finally:
                 is_done.set()
@@ -192,7 +192,7 @@ def grow(program: str, stars: int, args: argparse.Namespace) -> Result:
                 break
         verify(cluster, args.objects)
     result = Result(seconds, copies, requests)
-    print(f"{stars} stars, {program}: {seconds:.0f} s, {copies} copies, {requests} requests, none failed", flush=True)
+    print(f"{stars} shards, {program}: {seconds:.0f} s, {copies} copies, {requests} requests, none failed", flush=True)
     return result
 
 
@@ -200,7 +200,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("program")
     parser.add_argument("--peer", help="a program to compare with")
-    parser.add_argument("--stars", type=int, nargs="+", default=[8, 16, 64])
+    parser.add_argument("--stars", type=int, nargs="+", default=[8, 16, 64], help="the numbers of shards")
     parser.add_argument("--objects", type=int, default=4096, help="of 16 KiB each")
     parser.add_argument("--rate", default="512 KiB", help="[replication] copy_bytes_per_second")
     parser.add_argument("--lease", default="3 s", help="[control] lease_ttl_ms")
@@ -210,12 +210,12 @@ def main() -> None:
         own = grow(args.program, stars, args)
         needed = -(-stars * REPLICAS * len(NEW) // len(OLD + NEW))
         if own.copies > needed:
-            failures.append(f"{stars} stars: {own.copies} copies were made, and {needed} are needed")
+            failures.append(f"{stars} shards: {own.copies} copies were made, and {needed} are needed")
         if args.peer:
             ratio = own.seconds / grow(args.peer, stars, args).seconds
-            print(f"{stars} stars: {ratio:.2f} of the peer's time", flush=True)
+            print(f"{stars} shards: {ratio:.2f} of the peer's time", flush=True)
             if ratio > 1 / 3:
-                failures.append(f"{stars} stars: more than a third of the peer's time")
+                failures.append(f"{stars} shards: more than a third of the peer's time")
     if failures:
         sys.exit("error: " + "; ".join(failures))
 

@@ -4,7 +4,7 @@
     lab/bench/measure-objects.py target/release/star stream --gigabytes 5
     lab/bench/measure-objects.py target/release/star folders --keys 10000000
 
-`stream` starts three servers with 512 MiB each. It pipes an object into `star set KEY -`, and compares the output of
+`stream` starts three servers with 512 MiB each. It pipes an object into `star put KEY -`, and compares the output of
 `star get KEY` with it. Meanwhile `star bench` reads and writes 100 bytes over TCP, at all servers and at fixed rates.
 The temporary directory needs three times the object's size.
 
@@ -111,10 +111,10 @@ def measure_stream(star: list[str], servers: list[int], count: int, seconds: flo
     with small_requests(star, seconds):
         time.sleep(seconds + 2)
 
-    print("star set")
+    print("star put")
     before = [proc_number(pid, "io", "write_bytes") for pid in servers]
     with small_requests(star, seconds):
-        writer = subprocess.Popen([*star, "set", "large", "-"], stdin=subprocess.PIPE, stdout=subprocess.DEVNULL)
+        writer = subprocess.Popen([*star, "put", "large", "-"], stdin=subprocess.PIPE, stdout=subprocess.DEVNULL)
         assert writer.stdin
         transfer(writer, servers, blocks(count, pattern), writer.stdin.write)
     written = max(proc_number(pid, "io", "write_bytes") - before[index] for index, pid in enumerate(servers))
@@ -180,6 +180,7 @@ def main() -> None:
         config.write_text(
             f'[cluster]\nservers = [{listed}]\n[store]\ndirectory = "{memory}"\ncapacity_bytes = {capacity}\n'
             f'[service]\ndirectory = "{disk}"\n[journal]\nsync = "{sync}"\n[log]\nlevel = "error"\n'
+            '[admin]\nlisten = "off"\n'
         )
         star = [options.program, "--config", str(config)]
         servers = [stack.enter_context(subprocess.Popen([*star, "serve", "--name", name])) for name in ports]

@@ -59,10 +59,10 @@ def prepare_statements(address: str, directory: str, size: int) -> tuple[dict[st
         "shared": shared,
     }
     return {
-        "**star**, `get`": "store.get('measured')",
-        "star, `get_array`": "store.get_array('measured/array')",
-        "star, `get_array`, writable": "store.get_array('measured/array', writable=True)",
-        "star, `bytes(store[key])`: a copy": "bytes(store['measured'])",
+        "**Star**, `get`": "store.get('measured')",
+        "Star, `get_array`": "store.get_array('measured/array')",
+        "Star, `get_array`, writable": "store.get_array('measured/array', writable=True)",
+        "Star, `bytes(store[key])`: a copy": "bytes(store['measured'])",
         "Plasma (pyarrow 11), `get_buffers`": "plasma_client.get_buffers(names)",
         "redis-py, Unix socket": "redis_client.get('measured')",
         "`SharedMemory(name)` and `close`": "SharedMemory(shared.name).close()",

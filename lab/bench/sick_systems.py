@@ -138,13 +138,13 @@ class Standing:
 
     reporters: int
     is_demoted: bool
-    # It is no member, no joining member and no learner of any star.
+    # It is no member, no joining member and no learner of any shard.
     is_out: bool
     is_member_of_all: bool
 
     def __str__(self) -> str:
-        stars = "in no star" if self.is_out else "a member of all stars" if self.is_member_of_all else "in transition"
-        return f"{'demoted, ' * self.is_demoted}{stars}, reported by {self.reporters}"
+        role = "in no shard" if self.is_out else "a member of all shards" if self.is_member_of_all else "in transition"
+        return f"{'demoted, ' * self.is_demoted}{role}, reported by {self.reporters}"
 
 
 class Star(Cluster):
