@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import json
+import math
 import subprocess
 from pathlib import Path
 
@@ -39,6 +40,21 @@ def reads_of_backup(values: dict[str, str], history: list[Operation], start: int
     return [read for read in reads_of(objects, history, start, end) if read["key"] not in unseen]
 
 
+def instant_of_backup(values: dict[str, str], history: list[Operation], start: int, end: int) -> tuple[int, int]:
+    """Narrows a run's time to that in which all its values may have been current at once, as in a snapshot."""
+    answered = [one for one in history if one.get("ok") and "version" in one]
+    versions = {one["key"]: one["version"] for one in answered if values.get(one["key"], "") == one.get("value")}
+    writes = [one for one in history if one["op"] != "r" and values.get(one["key"], "") == one.get("value")]
+    # A delete has the version of the object that it has removed.
+    later = [one for one in answered if one["version"] + (one["op"] == "del") > versions.get(one["key"], math.inf)]
+    last = max(writes, key=lambda one: one["call"])
+    first = min(later, key=lambda one: one["ret"], default={"ret": end})
+    start = max(start, last["call"])
+    end = min(end, first["ret"])
+    assert start <= end, f"the backup is no snapshot of its time: it has {last}, but not {first}"
+    return start, end
+
+
 def objects_in_journal(journal: Path) -> Objects:
     """Verifies the journal of a stopped server, and reads all its objects."""
     done = subprocess.run([STAR, "store", "verify", journal], capture_output=True, text=True, timeout=TIMEOUT)
@@ -46,7 +62,8 @@ def objects_in_journal(journal: Path) -> Objects:
     objects = {}
     with subprocess.Popen([STAR, "store", "dump", journal, "--json"], stdout=subprocess.PIPE) as dump:
         for line in map(json.loads, dump.stdout or ()):
-            value = base64.b64decode(line["value_b64"]) if "value_b64" in line else line["value"].encode()
+            # A JSON client may have written a value that is no string.
+            value = base64.b64decode(line["value_b64"]) if "value_b64" in line else str(line["value"]).encode()
             objects[line["key"]] = digest(value), line["version"]
     assert dump.returncode == 0
     return objects

@@ -21,6 +21,7 @@ import starstore
 KIB = 2**10
 MIB = 2**20
 NOISE = random.Random(0).randbytes(8 * MIB)
+SMALL_PREFIX = "item/"
 #: Small keys for each unit of a test's size.
 SMALL_KEYS = 2000
 #: The small keys on which the writers compete.
@@ -97,7 +98,7 @@ class RecordedClient:
 
     def change_small_key(self, keys: int) -> None:
         """Reads a key, and then perhaps writes, swaps or deletes it."""
-        key = f"small/{self.draw.randrange(self.draw.choice([HOT_KEYS, keys])):07}"
+        key = f"{SMALL_PREFIX}{self.draw.randrange(self.draw.choice([HOT_KEYS, keys])):07}"
         found, value, choice = self.get(key), small_value(self.draw), self.draw.random()
         if choice < 0.4 or found is None:
             self.put(key, value)
