@@ -1,5 +1,6 @@
 //! `star s3` as a process: its keys, its data directory, and how it starts and stops.
 
+mod interrupted_start;
 mod status;
 mod storage;
 

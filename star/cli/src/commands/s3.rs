@@ -15,7 +15,7 @@ use std::{
 };
 
 use clap::{ValueEnum, builder::BoolishValueParser};
-use star::{Options, Transport};
+use star::{ClientError, Options, Transport};
 use star_core::{
     config::Located,
     damage::shell_quoted,
@@ -56,6 +56,7 @@ use crate::{
 
 /// How long the gateway waits for stars that a damaged journal blocks. The servers may still repair it.
 const DAMAGE_AFTER: Duration = Duration::from_secs(3);
+const CONNECT_RETRY_AFTER: Duration = Duration::from_secs(1);
 const BUCKET_RETRY_AFTER: Duration = Duration::from_secs(10);
 
 pub(crate) fn run(global: &GlobalArgs, args: &S3Args) -> CliResult {
@@ -219,7 +220,7 @@ impl Backend {
         settings.spool_directory = args.data_directory()?;
         settings.deny_store = Some(Arc::new(deny_rules.clone()));
         // It reads only the buckets' records, so it needs no mapped store.
-        let client = StarClient::connect(&addrs, Options { transport: Transport::Tcp, ..options.clone() }).await?;
+        let client = connect_when_up(&addrs, Options { transport: Transport::Tcp, ..options.clone() }).await?;
         for name in buckets {
             match create_bucket(&client, name, args.acls).await {
                 Ok(()) => {}
@@ -234,13 +235,44 @@ impl Backend {
         }
         spawn_local(async move { Box::pin(deny_rules.keep_current(&client, stored_rules)).await });
         let description = heartbeats::describe(args, listener.local_addr()?);
-        let seeds = addrs.clone();
-        let credentials = options.network.credentials.clone();
-        let start = move || Gateway::start(listener, &addrs, &options, keys, settings).inspect(|_| drop(starting));
-        let gateway = spawn_blocking(start).await??;
-        let heartbeats = Heartbeats::start(description, gateway.monitor(), seeds, credentials).await;
+        let gateway = loop {
+            let start = {
+                let listener = listener.try_clone()?;
+                let addrs = addrs.clone();
+                let options = options.clone();
+                let keys = keys.clone();
+                let settings = settings.clone();
+                move || Gateway::start(listener, &addrs, &options, keys, settings)
+            };
+            match spawn_blocking(start).await? {
+                Err(star_s3::StartError::Cluster(error)) => wait_if_down(error).await?,
+                started => break started?,
+            }
+        };
+        spawn_blocking(move || drop(starting)).await?;
+        let heartbeats = Heartbeats::start(description, gateway.monitor(), addrs, options.network.credentials).await;
         Ok(Running { gateway, heartbeats })
     }
+}
+
+/// Connects a starting gateway. Its servers have been up, but may have stopped since.
+async fn connect_when_up(addrs: &[String], options: Options) -> Result<StarClient, ClientError> {
+    loop {
+        match StarClient::connect(addrs, options.clone()).await {
+            Err(error) => wait_if_down(error).await?,
+            connected => return connected,
+        }
+    }
+}
+
+/// Waits before the next attempt if no server has answered. Any other error is returned, because it would repeat.
+async fn wait_if_down(error: ClientError) -> Result<(), ClientError> {
+    match &error {
+        ClientError::NoCluster { last, cause, .. } if !cause.is_refusal() => info!("waiting for the cluster: {last}"),
+        _ => return Err(error),
+    }
+    tokio::time::sleep(CONNECT_RETRY_AFTER).await;
+    Ok(())
 }
 
 async fn create_bucket(client: &StarClient, name: &str, enables_acls: bool) -> Result<(), S3Error> {

@@ -14,7 +14,8 @@ use tokio::{sync::watch, time::sleep};
 use tracing::{info, warn};
 
 use super::{
-    AdminKey, AdminPort, Backend, DAMAGE_AFTER, DenyRules, Process, Report, S3Args, admin_options, may_print_secret,
+    AdminKey, AdminPort, Backend, DAMAGE_AFTER, DenyRules, Process, Report, S3Args, admin_options, connect_when_up,
+    may_print_secret,
     single::{Consent, DataDirectory},
 };
 use crate::{
@@ -79,7 +80,7 @@ pub(super) fn run(global: &GlobalArgs, args: &S3Args) -> CliResult {
         if has_folder {
             follow_keys(discovery::configuration(global, config).await?, followers, None).await?;
         } else if !config.client.key_file.as_os_str().is_empty() {
-            check_admin(&StarClient::connect(&addrs, options.clone()).await?).await?;
+            check_admin(&connect_when_up(&addrs, options.clone()).await?).await?;
         }
         let region = args.region.clone();
         let buckets = args.buckets.clone();
