@@ -34,17 +34,35 @@ impl Plan {
         let finished = || runs.iter().filter(|run| run.record.is_some());
         let mut candidates: Vec<&Run> =
             finished().filter(|run| !options.remove.contains(&run.id.to_string())).collect();
-        let of_all = select(options.retention, &candidates);
+        let misdated = take_misdated(options.retention, &mut candidates);
+        let of_all = &select(options.retention, &candidates) | &misdated;
         candidates.retain(|run| run.state == RunState::Complete);
         let of_complete = select(options.retention, &candidates);
         Self { options, finished: finished().map(|run| run.id.to_string()).collect(), of_all, of_complete }
     }
 }
 
+fn start_of(run: &Run) -> u64 {
+    run.header.as_ref().expect("a header").started_ms
+}
+
+/// Removes and returns the runs that began before a run with a lower number. Rules about dates keep them, and do not count them.
+///
+/// A backup gets such a date if it is paused before it has a number.
+fn take_misdated(retention: Retention, runs: &mut Vec<&Run>) -> BTreeSet<String> {
+    let has_dates = retention.daily + retention.weekly + retention.monthly > 0;
+    let mut latest_ms = 0;
+    let is_misdated = |run: &mut &Run| {
+        latest_ms = latest_ms.max(start_of(run));
+        has_dates && start_of(run) < latest_ms
+    };
+    runs.extract_if(.., is_misdated).map(|run| run.id.to_string()).collect()
+}
+
 /// Returns the selected ones of some runs, which are in ascending order.
 fn select(retention: Retention, runs: &[&Run]) -> BTreeSet<String> {
-    let times: Vec<u64> = runs.iter().map(|run| run.header.as_ref().expect("a header").started_ms).collect();
-    let gap = |at: usize| if at == 0 { 0 } else { times[at] - times[at - 1] };
+    let times: Vec<u64> = runs.iter().map(|run| start_of(run)).collect();
+    let gap = |at: usize| if at == 0 { 0 } else { times[at].saturating_sub(times[at - 1]) };
     let is_jump = |at: &usize| is_recent(&times, *at) && gap(*at) > DAY_MS * 26 / 24 && gap(*at) > 2 * gap(*at - 1);
     let before_jump = &times[..(0..runs.len()).rfind(is_jump).unwrap_or(0)];
     let is_selected = |at: &usize| {
@@ -56,7 +74,7 @@ fn select(retention: Retention, runs: &[&Run]) -> BTreeSet<String> {
 }
 
 fn is_recent(times: &[u64], at: usize) -> bool {
-    times[times.len() - 1] - times[at] < 2 * DAY_MS
+    times[times.len() - 1].saturating_sub(times[at]) < 2 * DAY_MS
 }
 
 fn is_kept_by_date(retention: Retention, times: &[u64], at: usize) -> bool {
