@@ -371,7 +371,11 @@ impl Eviction {
         self.remove_from_catalog(table, key, block);
         if block.is_evicted() {
             self.values.uncount_stub(block);
-            self.values.forget_evicted(key, location_of(table, block));
+            let stored = location_of(table, block);
+            if self.values.is_stub_lost(key, stored) {
+                self.values.faults.outdate_snapshot(table.star_of(key));
+            }
+            self.values.forget_evicted(key, stored);
         } else if is_evictable(table, block) {
             self.values.uncount_block(block, true);
             self.values.forget_copy(table, &mut self.cold, block);
@@ -1180,7 +1184,9 @@ impl Eviction {
         let runs: Vec<_> = header.trailer.into_iter().flat_map(Trailer::runs).map(|run| run.id).collect();
         self.on_runs_released(table, star, &runs);
         if let Some(stored) = record.stored() {
-            self.values.uncount_cold(star, key, stored);
+            if self.values.uncount_cold(star, key, stored) {
+                self.values.faults.outdate_snapshot(star);
+            }
             self.values.forget_evicted(key, stored);
         }
     }

@@ -219,6 +219,11 @@ impl Tiering {
         record.stored().is_some_and(|stored| self.is_copy_lost(key, stored))
     }
 
+    /// Returns whether the value of a stub is marked as damaged, or will be by the current walk.
+    pub(super) fn is_stub_lost(&self, key: &Key, stored: Stored) -> bool {
+        self.faults.is_damaged(key) || self.faults.is_marking() && self.is_copy_lost(key, stored)
+    }
+
     fn is_copy_lost(&self, key: &Key, stored: Stored) -> bool {
         !self.copies.has_record(key, stored) || self.faults.corrupt.contains(stored)
     }

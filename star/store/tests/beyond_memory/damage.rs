@@ -11,6 +11,7 @@ use star_core::{
     Key, StarId, Version,
     store::{JournalUsage, Object, StoredEncoding, Summary, ValueFault, prelude::*},
 };
+use star_journal::Journal;
 
 use crate::{
     beyond_memory::server::{Server, Settings, Stopped, VALUE_BYTES, value},
@@ -108,6 +109,28 @@ fn a_write_or_a_delete_ends_the_mark() {
     server.delete("key-4");
     assert_eq!(server.store.damaged_keys(None, 9), []);
     server.read_all();
+}
+
+#[test]
+fn the_journal_is_intact_once_the_values_of_a_missing_file_are_replaced() {
+    let replacements: [fn(&mut Server, &str); 2] = [|server, key| server.set(key, 2), |server, key| server.delete(key)];
+    for replace in replacements {
+        let stopped = filled().stop();
+        fs::remove_file(&stopped.files("values-")[0]).unwrap();
+        let mut server = stopped.start();
+        snapshot_all(&mut server);
+        server.idle_until("no snapshot is due", |server| usage(server).damaged_files == 0);
+        let damaged = server.store.damaged_keys(None, usize::MAX);
+        let (last, others) = damaged.split_last().expect("damaged values");
+        others.iter().for_each(|key| replace(&mut server, key.as_str()));
+        snapshot_all(&mut server);
+        replace(&mut server, last.as_str());
+        server
+            .idle_until("no damage is left", |server| usage(server).damaged_values + usage(server).damaged_files == 0);
+        let stopped = server.stop();
+        let (_, damage) = Journal::open_to_read(&stopped.journal_path(), &[]).unwrap();
+        assert!(damage.is_empty(), "{damage:?}");
+    }
 }
 
 #[test]

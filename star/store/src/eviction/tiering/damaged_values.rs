@@ -45,7 +45,7 @@ pub(crate) struct Faults {
     inaccessible: BTreeMap<CompactString, (String, Time)>,
     /// Files that were named in a warning, and when the next one may follow.
     warned: BTreeMap<u32, Time>,
-    /// Stars whose snapshots may still reference the damaged copy of a repaired value.
+    /// Stars whose snapshots may still reference a damaged value that was repaired, replaced or removed since.
     pub(super) outdated_snapshots: BTreeSet<StarId>,
     /// Those whose new snapshot is requested, and may not be durable yet.
     pub(crate) requested_snapshots: BTreeSet<StarId>,
@@ -187,6 +187,11 @@ impl Faults {
     /// Counts a repair, which needs a new snapshot of its star.
     pub(crate) fn count_repair(&mut self, star: StarId) {
         self.repairs += 1;
+        self.outdate_snapshot(star);
+    }
+
+    /// Records that a damaged value was repaired, replaced or removed, and that the shard's snapshot may still reference it.
+    pub(crate) fn outdate_snapshot(&mut self, star: StarId) {
         self.outdated_snapshots.insert(star);
     }
 

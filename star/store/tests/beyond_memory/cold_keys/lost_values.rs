@@ -6,6 +6,7 @@ use star_core::{
     Key, Version,
     store::{ValueFault, prelude::*},
 };
+use star_journal::Journal;
 
 use super::{KEYS, few_entries, name, start};
 use crate::beyond_memory::{
@@ -100,6 +101,20 @@ fn keys_that_change_during_the_count_are_not_counted() {
         usage(server).damaged_values == left
     });
     assert!(marks <= MARKS_MAX && usage(&server).repairs == repairs_before, "{marks}");
+}
+
+#[test]
+fn the_journal_is_intact_once_the_last_lost_value_is_replaced() {
+    let mut server = without_value_files(false, NEVER);
+    server.idle_until("all are counted", |server| affected(server) == KEYS);
+    let last = KEYS / 2;
+    (0..KEYS).filter(|number| *number != last).for_each(|number| server.write(&name(number), 2, 100));
+    server.flush_all();
+    server.write(&name(last), 2, 100);
+    server.idle_until("no damage is left", |server| usage(server).damaged_values + usage(server).damaged_files == 0);
+    let stopped = server.stop();
+    let (_, damage) = Journal::open_to_read(&stopped.journal_path(), &[]).unwrap();
+    assert!(damage.is_empty(), "{damage:?}");
 }
 
 #[test]
