@@ -17,6 +17,7 @@ mod settings;
 mod sickness;
 mod star;
 mod toy;
+mod view_rules;
 mod voters;
 mod witness;
 mod world;

@@ -13,7 +13,7 @@ use star_core::{
     store::{Encoding, MemoryStore, prelude::*},
     time::Time,
 };
-use star_protocol::{Control, IndexBug, Message, NodeConfig, ObjectBug};
+use star_protocol::{Bug, Control, IndexBug, Message, NodeConfig, ObjectBug};
 use star_sim::{campaign::Star, subject::Subject, world::settings::MS};
 
 const VALUE: Bytes = Bytes::from_static(b"value");
@@ -30,7 +30,8 @@ pub(crate) struct Net {
     clocks_ms: [u64; 3],
     /// Whether the reports of clocks get lost.
     drops_clocks: bool,
-    wire: Vec<(u16, u16, Message)>,
+    /// The undelivered messages, each with its sender and its receiver.
+    pub(crate) wire: Vec<(u16, u16, Message)>,
     /// The links whose messages stay on the wire.
     pub(crate) stalled: Vec<(u16, u16)>,
     requests: u64,
@@ -40,6 +41,10 @@ pub(crate) struct Net {
 impl Net {
     fn new(object_bug: Option<ObjectBug>, drops_clocks: bool) -> Self {
         Self::of(drops_clocks, |config| Star::new(NodeConfig { object_bug, ..config }, MemoryStore::new(1, 1 << 20)))
+    }
+
+    pub(crate) fn with_bug(bug: Option<Bug>) -> Self {
+        Self::of(false, |config| Star::new(NodeConfig { bug, ..config }, MemoryStore::new(1, 1 << 20)))
     }
 
     pub(crate) fn with_keys_on_disk(index_bug: Option<IndexBug>) -> Self {
@@ -85,7 +90,7 @@ impl Net {
         }
     }
 
-    fn deliver(&mut self) {
+    pub(crate) fn deliver(&mut self) {
         while let Some(at) = self.wire.iter().position(|(from, to, _)| !self.stalled.contains(&(*from, *to))) {
             let (from, to, message) = self.wire.remove(at);
             self.step(to, Input::Message { from: ServerId(from), message });
@@ -114,7 +119,7 @@ impl Net {
         self.settle();
     }
 
-    fn elect(&mut self, leader: u16) {
+    pub(crate) fn elect(&mut self, leader: u16) {
         let (epoch, members) = (self.state.stars[0].epoch.next(), (0..3).map(ServerId).collect());
         self.install(View { epoch, founded: Epoch(1), members, leader: ServerId(leader), ..View::default() });
     }
@@ -137,7 +142,7 @@ impl Net {
     }
 
     /// Returns whether a write has succeeded, and its object can be read.
-    fn is_stored(&mut self, write: u64) -> bool {
+    pub(crate) fn is_stored(&mut self, write: u64) -> bool {
         let read = self.ask(2, get());
         self.is_written(write) && self.responses[&read].1 == VALUE
     }

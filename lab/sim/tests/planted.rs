@@ -11,25 +11,22 @@ use star_sim::{
 };
 
 /// A bug, where it shows, the words of a check that finds it, and how many seeds are enough.
-const STATED: [(Bug, Mode, &str, u64); 42] = [
+const STATED: [(Bug, Mode, &str, u64); 39] = [
     (Bug::Star(Star::AckBeforeDirty), Mode::Turnover, "not recorded as dirty", 5),
     (Bug::Star(Star::DirtyReadAtOnce), Mode::Turnover, "not linearizable", 10),
     (Bug::Star(Star::VersionReused), Mode::Turnover, "version monotone", 5),
     (Bug::Star(Star::VersionReused), Mode::Turnover, "clean means latest", 60),
     (Bug::Star(Star::RequestIdForgotten), Mode::Turnover, "exactly once", 20),
     (Bug::Star(Star::RequestIdForgotten), Mode::Turnover, "and then", 20),
-    (Bug::Star(Star::EpochMissingFromAcks), Mode::Churn, "committed on all members", 300),
     (Bug::Star(Star::MajorityCommits), Mode::Turnover, "committed on all members", 5),
     (Bug::Star(Star::InstallKeepsOwnStamps), Mode::Turnover, "agreement", 40),
     (Bug::Star(Star::LeaseIgnored), Mode::Churn, "lease exclusion", 10),
     (Bug::Star(Star::EarlyPromotion), Mode::Churn, "clean means latest", 10),
-    (Bug::Star(Star::BaseIgnored), Mode::Churn, "committed on all members", 400),
     (Bug::Star(Star::FoundingKeepsObjects), Mode::Loss, "agreement", 190),
     (Bug::Star(Star::FoundingKeepsObjects), Mode::Loss, "clean means latest", 300),
     (Bug::Star(Star::JoiningServesReads), Mode::Churn, "not linearizable", 60),
     (Bug::Star(Star::ResurrectedByCatchUp), Mode::Churn, "clean means latest", 30),
     (Bug::Star(Star::ChangesLostInScan), Mode::Churn, "clean means latest", 400),
-    (Bug::Star(Star::StaleInstallAccepted), Mode::Turnover, "committed on all members", 300),
     (Bug::Star(Star::SessionsLostAtTakeover), Mode::Turnover, "exactly once", 60),
     (Bug::Star(Star::SessionsLostAtTakeover), Mode::Turnover, "and then", 100),
     (Bug::Star(Star::SessionsLostAtTakeover), Mode::Churn, "remembers other results", 20),
@@ -205,6 +202,9 @@ const DROP_SCRIPTS: [DropBug; 5] = [
     DropBug::CatchUpDuringDrop,
 ];
 
+/// Those that hardly any seed shows; `view_rules.rs` has a script for each.
+const VIEW_SCRIPTS: [Star; 3] = [Star::EpochMissingFromAcks, Star::StaleInstallAccepted, Star::BaseIgnored];
+
 /// Those that hardly any seed shows; `object_rules.rs` has a script for each.
 const OBJECT_SCRIPTS: [Object; 13] = [
     Object::UpdateIgnoresUncommitted,
@@ -358,6 +358,7 @@ fn every_bug_is_stated() {
         .chain(HISTORIES)
         .chain([Index::DamagedCopyKept, Index::RequestNumbersReused].map(Bug::Index))
         .chain(DROP_SCRIPTS.map(Bug::Drop))
+        .chain(VIEW_SCRIPTS.map(Bug::Star))
         .chain(OBJECT_SCRIPTS.map(Bug::Object))
         .collect();
     for bug in Bug::all() {
