@@ -81,7 +81,7 @@ pub(crate) struct WriteLimits {
     next_pause: Time,
     /// The lowest limit that has not expired.
     lowest: Option<Seq>,
-    /// The waiting writes, in order of arrival. `[replication] buffer_bytes_max` at their origins bounds them.
+    /// The waiting writes, in order of arrival. `[limits] buffer_bytes_max` at their origins bounds them.
     waiting: VecDeque<WriteId>,
     /// The same ids as `waiting`. Origins retransmit writes that wait.
     waiting_ids: Set<WriteId>,
