@@ -40,7 +40,7 @@ pub(super) fn existing_folder(config: &Config) -> Result<KeyFolder, CliError> {
         return Ok(folder);
     }
     Err(CliError::usage(format!("there is no key folder at {}", folder.path().display())).hint(
-        "name the cluster's configuration with --config, which is DATA/config.toml for `star s3 --single`. \
+        "name the cluster's configuration: with `star s3 --single`, add --config DATA/config.toml. \
          Or copy the folder from a server, or create the cluster's first one with `star keys init`",
     ))
 }
